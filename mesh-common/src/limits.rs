@@ -27,6 +27,8 @@ pub const COUNTED: u32 = 64;
 pub const SERVICES: u32 = 131_072;
 /// Former target ports during updates: one per port, and one per port and link of an outdated local task. Further tasks get the new target.
 pub const TARGET_PORTS: u32 = 65_536;
+/// Published UDP ports times the links of their local tasks. Datagrams from further ports leave from an egress port.
+pub const SOURCE_PORTS: u32 = 65_536;
 /// Prefixes of all ACLs. Above it the desired state is refused.
 pub const ACL: u32 = 65_536;
 /// Slots of all Maglev tables together, 8 bytes each.

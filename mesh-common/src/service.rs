@@ -51,6 +51,16 @@ shared! {
         pub rule: u64,
     }
 
+    /// Key of `SOURCE_PORTS`, whose value is the published UDP port that leads to this one, in packet order.
+    pub struct SourceKey {
+        /// The host side of a task's link.
+        pub ifindex: u32,
+        /// The task's port, in packet order.
+        pub port: [u8; 2],
+        /// Zero.
+        pub pad: [u8; 2],
+    }
+
     /// Key of `TARGET_PORTS`, whose value is a target port in packet order: see [`service_flag::FORMER_TARGET`].
     pub struct TargetKey {
         /// A local task that has another target port than its service; zero for the service's previous target port.
@@ -266,6 +276,14 @@ impl ServiceKey {
     pub const fn forwarded(ingress_vni: u32, orig_dst: &Addr, proto: u8, port: [u8; 2]) -> Self {
         let addr = if orig_dst.is_v4() { Addr::v4([0; 4]) } else { Addr::ZERO };
         Self { addr, vni: ingress_vni, port, proto, pad: 0 }
+    }
+}
+
+impl SourceKey {
+    /// The key of a task's port.
+    #[inline(always)]
+    pub const fn new(ifindex: u32, port: [u8; 2]) -> Self {
+        Self { ifindex, port, pad: [0; 2] }
     }
 }
 

@@ -21,7 +21,7 @@ fn a_map_that_is_none_is_answered_with_those_that_are() {
     let mut names: Vec<_> = names.split(", ").collect();
     let known = "NODES VTEPS NETWORKS ENDPOINTS NEIGHBOURS LINKS SERVICES SLOTS BACKENDS FLOWS \
         STATS_LABELS STATS LB_STATE CONNECTIONS LOCAL_ADDRS \
-        ESP_PEERS ESP_SENDERS TARGET_PORTS ROUTES SCOPED_ROUTES GATEWAYS ACL NODE COUNTERS DROPS RULES PORT_OWNERS PAIRS PORTS";
+        ESP_PEERS ESP_SENDERS TARGET_PORTS SOURCE_PORTS ROUTES SCOPED_ROUTES GATEWAYS ACL NODE COUNTERS DROPS RULES PORT_OWNERS PAIRS PORTS";
     let mut known: Vec<_> = known.split(' ').collect();
     names.sort_unstable();
     known.sort_unstable();

@@ -16,7 +16,7 @@ const PREFLIGHT_FAILURES: &[(&[&str], &str)] = &[
     ),
     (
         &["unshare", "-m", "sh", "-c", "mount -t tmpfs none /sys/kernel/btf && exec \"$@\"", "sh"],
-        "meshd: no BTF at /sys/kernel/btf/vmlinux: run a kernel built with CONFIG_DEBUG_INFO_BTF=y, as the distributions' are",
+        "meshd: no BTF at /sys/kernel/btf/vmlinux: run a kernel built with CONFIG_DEBUG_INFO_BTF=y. Raspberry Pi OS has none, but Ubuntu and Debian for that board have",
     ),
     (
         &["unshare", "-m", "sh", "-c", "umount -l /sys/fs/bpf && exec \"$@\"", "sh"],

@@ -67,6 +67,7 @@ fn desired(nodes: usize, me: usize, tasks: &[Task]) -> Desired {
             ban: Vec::new(),
             admit: Vec::new(),
             egress: Vec::new(),
+            source_ports: Vec::new(),
             salt: None,
             secrets: Vec::new(),
             esp: Default::default(),

@@ -250,6 +250,7 @@ impl Topology {
                 ban: self.ban.clone(),
                 admit: self.admit.clone(),
                 egress: self.egress.clone(),
+                source_ports: Vec::new(),
                 salt: self.salt,
                 secrets: Vec::new(),
                 esp: EspConfig { udp_port: self.esp_udp_port, ..EspConfig::default() },

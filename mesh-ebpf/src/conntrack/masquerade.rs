@@ -2,7 +2,8 @@
 //!
 //! A flow has two entries in `FLOWS`. The internal one maps the owner's packets to the SNAT port; the external one, with interface 0,
 //! maps replies to the owner. A port is allocated once per peer. A third entry gives a UDP socket the same port for all its peers
-//! (RFC 4787 REQ-1). `mesh_common::snat` names the candidates for a port, and ranks them.
+//! (RFC 4787 REQ-1). `mesh_common::snat` names the candidates for a port, and ranks them. A datagram from the target of a published port
+//! gets that port instead.
 
 use core::ffi::c_void;
 
@@ -13,7 +14,7 @@ use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::flow::{self, Flow, FlowKey, state};
 use mesh_common::flow_view::{Owner, ReplyRoute};
-use mesh_common::header::{TcpHeader, proto, tcp_flag};
+use mesh_common::header::{Ports, TcpHeader, proto, tcp_flag};
 use mesh_common::node::{LOOPBACK, UNUSABLE_PORT};
 use mesh_common::parse::Bytes as _;
 use mesh_common::route::{Route, scope};
@@ -78,19 +79,46 @@ pub(crate) fn allocate_port(
     if headers.is_midstream() {
         return Err(DropReason::UnknownFlow);
     }
-    let is_mapped = prefer_port(headers, flow, ifindex);
-    if !find_port(packet, headers, flow, peer, ifindex) {
-        remove_internal(headers, peer, ifindex);
-        return Err(DropReason::PortsExhausted);
-    }
-    if !is_mapped && headers.ip.proto == proto::UDP {
-        insert_mapping(headers, flow, ifindex);
+    let published = published_port(headers, flow, ifindex);
+    if published == 0 {
+        let is_mapped = prefer_port(headers, flow, ifindex);
+        if !find_port(packet, headers, flow, peer, ifindex) {
+            remove_internal(headers, peer, ifindex);
+            return Err(DropReason::PortsExhausted);
+        }
+        if !is_mapped && headers.ip.proto == proto::UDP {
+            insert_mapping(headers, flow, ifindex);
+        }
+    } else {
+        (flow.orig_port, flow.backend) = ((published as u16).to_ne_bytes(), Stamp::REQUEST.0);
     }
     flow.state = state::PUBLISHED | state::EGRESS;
     insert_external(headers, flow, peer, ifindex);
     insert_internal(headers, flow, peer, ifindex);
     maps::count(Counter::Masqueraded);
     Ok(())
+}
+
+/// The published port from which a task's datagram leaves, in packet order. It is 0 if there is none at the flow's address, or while
+/// another task has it towards this peer.
+#[inline(never)]
+#[unsafe(no_mangle)]
+#[expect(unsafe_code, reason = "a global function, which the verifier checks once and not at each call")]
+extern "C" fn published_port(headers: *const Headers, flow: *const FlowEntry, ifindex: u32) -> u32 {
+    // SAFETY: the caller's references, which the verifier takes for pointers that may be null.
+    let (Some(headers), Some(flow)) = (unsafe { (headers.as_ref(), flow.as_ref()) }) else { return 0 };
+    if headers.ip.proto != proto::UDP || flow.reply_route().interface() == LOOPBACK {
+        return 0;
+    }
+    let Ports { src, dst } = headers.transport.ports;
+    let Some(port) = maps::source_port(ifindex, src).filter(|it| maps::is_udp_published(&flow.orig_dst, *it)) else {
+        return 0;
+    };
+    let key = FlowKey { client: headers.ip.dst, ifindex: 0, client_port: dst, backend_port: port, proto: proto::UDP };
+    let Some((set, way)) = conntrack::locate(&key) else { return 0 };
+    let owner = Owner::from(set.peek(way).detail).ifindex;
+    let is_free = way == 0 || owner == ifindex || holder(set.peek(way)).has_ended() || is_gone(owner);
+    if is_free { u16::from_ne_bytes(port).into() } else { 0 }
 }
 
 /// The key of the external entry. An ICMP echo has one identifier for both ends.
@@ -252,8 +280,19 @@ fn needs_refresh(headers: &Headers, flow: &FlowEntry) -> bool {
 
 /// Records the owner's packet in the external entry; false if the flow has lost its port.
 #[inline(always)]
-pub(crate) fn owns_port(headers: &Headers, flow: &FlowEntry, peer: &Addr) -> bool {
-    !headers.is_syn() && !needs_refresh(headers, flow) || refresh_external(headers, flow, peer)
+pub(crate) fn owns_port(headers: &Headers, flow: &FlowEntry, peer: &Addr, ifindex: u32) -> bool {
+    !headers.is_syn() && !needs_refresh(headers, flow)
+        || has_due_port(headers, flow, ifindex) && refresh_external(headers, flow, peer)
+}
+
+/// Whether the flow would still get a port of the kind that it has.
+#[inline(always)]
+fn has_due_port(headers: &Headers, flow: &FlowEntry, ifindex: u32) -> bool {
+    let Ok(config) = maps::node_config() else { return false };
+    match published_port(headers, flow, ifindex) {
+        0 => config.is_in_snat_range(flow.orig_port) || headers.is_tcp() && config.is_snat_port(flow.orig_port),
+        published => published == u16::from_ne_bytes(flow.orig_port).into(),
+    }
 }
 
 /// Datagrams follow a changed route. A connection cannot change its address, and ends when that is gone for good.
@@ -272,9 +311,7 @@ fn is_route_current(headers: &Headers, flow: &FlowEntry, peer: &Addr) -> bool {
 
 #[inline(never)]
 fn refresh_external(headers: &Headers, flow: &FlowEntry, peer: &Addr) -> bool {
-    let Ok(config) = maps::node_config() else { return false };
-    let keeps_port = config.is_in_snat_range(flow.orig_port) || headers.is_tcp() && config.is_snat_port(flow.orig_port);
-    if !keeps_port || !is_route_current(headers, flow, peer) {
+    if !is_route_current(headers, flow, peer) {
         return false;
     }
     let Some((set, way)) = conntrack::locate(&external_key(headers, flow, peer)) else { return false };
@@ -332,7 +369,11 @@ pub(crate) fn lookup_reply(
             conntrack::remove(&set, way);
             return false;
         }
-        Recipient::BoundSocket if sockets::has_udp_socket(packet, headers) => {
+        // The socket on a published port only reserves it.
+        Recipient::BoundSocket
+            if !maps::is_udp_published(&headers.ip.dst, headers.transport.ports.dst)
+                && sockets::has_udp_socket(packet, headers) =>
+        {
             // The next datagram may be for the owner again.
             decision.set_transient();
             return false;

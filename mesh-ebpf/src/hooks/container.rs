@@ -82,7 +82,7 @@ impl Hook<TcPacket> for Container {
                 if is_new || ctx.flow.is(state::EGRESS) {
                     ctx.traffic = Traffic::ToOutside;
                     routing::check_egress(&ctx.link, dst)?;
-                    if is_new || !masquerade::owns_port(&ctx.headers, &ctx.flow, dst) {
+                    if is_new || !masquerade::owns_port(&ctx.headers, &ctx.flow, dst, packet.ifindex()) {
                         return Ok(());
                     }
                 } else if ctx.headers.ip.proto == proto::UDP && ctx.flow.is(state::PUBLISHED) && !has_port(ctx) {

@@ -142,5 +142,5 @@ fn lookup_flow(ctx: &mut PacketContext) -> bool {
         return false;
     }
     *flow = found;
-    masquerade::owns_port(headers, flow, &flow.orig_dst)
+    masquerade::owns_port(headers, flow, &flow.orig_dst, LOOPBACK)
 }

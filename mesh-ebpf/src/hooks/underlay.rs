@@ -7,6 +7,7 @@ use mesh_common::drop::DropReason;
 use mesh_common::event::hook;
 use mesh_common::flow::state;
 use mesh_common::flow_view::ReplyRoute;
+use mesh_common::header::proto;
 use mesh_common::node::{NodeConfig, node_flag};
 use mesh_common::service::{AclKey, service_flag};
 
@@ -62,8 +63,9 @@ fn from_outside<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut Packet
     if !P::IS_XDP && headers.is_icmp_error() {
         pmtu::learn(packet, config, headers);
     }
-    // Replies first: a service may publish a port of the SNAT range.
-    if config.is_snat_port(headers.transport.ports.dst) {
+    // Replies first: a service may publish a port of the SNAT range, and its datagrams leave from a published port.
+    let port = headers.transport.ports.dst;
+    if config.is_snat_port(port) || headers.ip.proto == proto::UDP && maps::is_claimed(port) {
         if P::IS_XDP && headers.is_tcp() {
             pass::<P>(ctx, Dependency::NODE); // to GRO and `underlay_bulk`
             return Ok(());

@@ -20,7 +20,7 @@ use mesh_common::flow::FlowSet;
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey, network_flag};
 use mesh_common::route::{Prefix, Route, local_flag};
 use mesh_common::service::{
-    AclAddr, AclKey, Backend, MIN_SLOT_RANGE, SchedulerState, Service, ServiceKey, Slot, TargetKey,
+    AclAddr, AclKey, Backend, MIN_SLOT_RANGE, SchedulerState, Service, ServiceKey, Slot, SourceKey, TargetKey,
 };
 use mesh_common::stats::{StatsLabel, TrafficStats};
 use mesh_common::{ABI_VERSION, limits};
@@ -57,6 +57,8 @@ static SERVICES: HashMap<ServiceKey, Service, { limits::SERVICES as usize }, NO_
 static LOST_PORTS: HashMap<ServiceKey, [u8; 2], { limits::SERVICES as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map]
 static TARGET_PORTS: HashMap<TargetKey, u16, { limits::TARGET_PORTS as usize }, NO_PREALLOC> = HashMap::new();
+#[btf_map]
+static SOURCE_PORTS: HashMap<SourceKey, [u8; 2], { limits::SOURCE_PORTS as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map]
 static ACL: LpmTrie<AclAddr, u32, { limits::ACL as usize }> = LpmTrie::new();
 #[btf_map]
@@ -198,6 +200,19 @@ pub(crate) fn lost_port(key: &ServiceKey) -> Option<[u8; 2]> {
 pub(crate) fn former_target(mac: &Mac, proto: u8, port: [u8; 2]) -> u16 {
     // SAFETY: as in `vtep`.
     unsafe { TARGET_PORTS.get(TargetKey::new(*mac, proto, port)) }.copied().unwrap_or(0)
+}
+
+/// The published UDP port whose target is this port of a task.
+#[inline(always)]
+pub(crate) fn source_port(ifindex: u32, port: [u8; 2]) -> Option<[u8; 2]> {
+    // SAFETY: as in `vtep`.
+    unsafe { SOURCE_PORTS.get(SourceKey::new(ifindex, port)) }.copied()
+}
+
+/// Whether a UDP port is published on this address.
+#[inline(never)]
+pub(crate) fn is_udp_published(addr: &Addr, port: [u8; 2]) -> bool {
+    SERVICES.get_ptr(ServiceKey::published(*addr, mesh_common::header::proto::UDP, port)).is_some()
 }
 
 /// Whether an ACL allows the address.

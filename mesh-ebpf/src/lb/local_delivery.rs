@@ -46,7 +46,8 @@ pub(crate) fn track(
             if is_in_use {
                 return Err(DropReason::PortTaken);
             }
-        } else if !headers.is_syn() {
+        } else if !headers.is_syn() && !flow.is(state::EGRESS) {
+            // An egress flow from the published port gets here only once it has ended, and is replaced.
             refresh(&set, way, &flow, headers, frontend);
             return Ok(());
         }

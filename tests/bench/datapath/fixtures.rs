@@ -195,6 +195,7 @@ fn desired(size: Size) -> Result<Desired> {
             ban: Vec::new(),
             admit: Vec::new(),
             egress: Vec::new(),
+            source_ports: Vec::new(),
             salt: None,
             secrets: Vec::new(),
             esp: Default::default(),

@@ -23,6 +23,24 @@ impl Drop for LeaveGuard<'_> {
 }
 
 #[test]
+fn a_task_that_may_change_its_routes_asks_its_own_server_by_them_and_by_no_other_way() {
+    let _turn = turn();
+    let nodes = super::swarm(1, 1);
+    let (node, lan) = (&nodes.nodes[0], &nodes.bed.clients[0]);
+    let _listener = servers::whoami(node.ns(), "listener", PORT).unwrap();
+    let _outside = name_server(&lan.ns, &["outside.test"], node.host.ip4);
+    let line = format!("run -d --stop-signal KILL --cap-add net_admin --dns {} --dns-search . {IMAGE}", lan.ip4);
+    let client = node.docker(&Vec::from_iter(line.split(' '))).unwrap();
+    until_reached(&nodes, &client, "outside.test");
+    // An address on its own `lo` stands for the tunnel of a VPN.
+    let task = Netns::at(&node.spaces().unwrap()[0]);
+    task.ip(&[format!("address add {}/32 dev lo", lan.ip4)]).unwrap();
+    assert!(connect(node, &client, "outside.test").is_err());
+    let _inside = name_server(&task, &["inside.test"], node.host.ip4);
+    until_reached(&nodes, &client, "inside.test");
+}
+
+#[test]
 fn containers_resolve_the_lan_the_host_and_the_names_of_a_server_in_the_overlay() {
     let _turn = turn();
     let bed = Testbed::new(&plan(1)).unwrap();

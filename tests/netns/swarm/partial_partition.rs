@@ -98,6 +98,23 @@ fn a_holder_takes_its_clients_back_from_a_deaf_node_without_a_gateway() {
     }
 }
 
+#[test]
+fn a_node_asks_for_its_neighbours_as_soon_as_its_carrier_is_back() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let (node, peer) = (&nodes.nodes[0], nodes.bed.clients[0].ip4);
+    // The kernel would ask only once.
+    node.ns().sysctl("net.ipv4.neigh.eth0.retrans_time_ms", "3600000").unwrap();
+    node.unplug(&nodes.bed).unwrap();
+    let has = |command: &str, text: &str| Ok(node.ns().run(command.split(' '))?.stdout.contains(text));
+    nodes.until("the carrier is gone", |_| has("ip link show eth0", "NO-CARRIER")).unwrap();
+    let entry = format!("ip neighbour show {peer}");
+    let call = || std::net::UdpSocket::bind("0.0.0.0:0")?.send_to(b"", (peer, 9));
+    nodes.until("the kernel has asked", |_| node.ns().enter(call).and_then(|_| has(&entry, "INCOMPLETE"))).unwrap();
+    node.plug(&nodes.bed).unwrap();
+    nodes.until("the neighbour is known", |_| has(&entry, "lladdr")).unwrap();
+}
+
 /// A swarm with a published task on each node, which has called a database on the last.
 fn with_database(count: u8) -> Nodes {
     let (nodes, count) = (swarm(count, 1), usize::from(count));

@@ -87,6 +87,29 @@ fn a_swarm_that_was_off_until_all_its_certificates_had_ended_comes_back_by_itsel
     nodes.until("certificates are good", is_renewed).unwrap();
 }
 
+#[test]
+fn a_swarm_that_was_formed_while_its_clocks_were_ahead_comes_back_by_itself() {
+    let _turn = turn();
+    let bed = Testbed::new(&plan(4)).unwrap();
+    let options = |_| NodeOptions { own_clock: true, ..NodeOptions::default() };
+    let nodes = Nodes::start_on(bed, &super::image().unwrap(), options).unwrap();
+    nodes.nodes.iter().for_each(|node| node.set_clock(8 * 3600).unwrap());
+    let mut nodes = super::formed(nodes, 3);
+    for node in &mut nodes.nodes {
+        node.kill_all().unwrap();
+        node.set_clock(0).unwrap();
+    }
+    nodes.nodes[3].start().unwrap();
+    let names_the_date = |nodes: &Nodes| {
+        Ok(nodes.nodes[3].meshctl_command(&["doctor"])?.attempt()?.stdout.contains("not valid before 20"))
+    };
+    nodes.until("doctor names the date", names_the_date).unwrap();
+    nodes.nodes[..3].iter_mut().for_each(|node| node.start().unwrap());
+    nodes.until("there is a leader", |nodes| nodes.leader(0).map(|_| true)).unwrap();
+    nodes.docker(0, &["service", "create", "-d", "-q", "--name", "web", "--mode", "global", IMAGE]).unwrap();
+    super::patiently(&nodes, "each node has a task", |nodes| Ok(nodes.running(0, "web")?.len() == 4));
+}
+
 /// A worker is away when it begins, and the leader goes in its middle.
 #[track_caller]
 fn check_past_a_lost_leader(nodes: &mut Nodes, before: &str) {

@@ -119,7 +119,7 @@ impl TaskDns {
                     view.set_own(own_names(assignments, &assigned.task));
                 }
             } else {
-                let servers = task_servers(&custom_nameservers(&assigned.task.spec.container), linked);
+                let servers = task_servers(&assigned.task.spec.container, linked);
                 let stack = assigned.task.service_labels.get(STACK_LABEL).map_or("", String::as_str);
                 let view = View::new(networks).with_servers(servers).in_stack(stack);
                 view.set_own(own_names(assignments, &assigned.task));
@@ -261,10 +261,16 @@ fn own_names(assignments: &Assignments, task: &Task) -> Vec<(String, Vec<IpAddr>
     all
 }
 
-fn task_servers(servers: &[IpAddr], linked: &TaskNetwork) -> TaskServers {
+fn task_servers(spec: &mesh_model::container::ContainerSpec, linked: &TaskNetwork) -> TaskServers {
+    let changes_routes = |name: &String| ["ALL", "NET_ADMIN"].contains(&name.to_uppercase().trim_start_matches("CAP_"));
+    // A task with an invalid label does not start.
+    let mut extended = spec.clone();
+    let _invalid = extended.extend();
+    let servers = custom_nameservers(spec);
     TaskServers {
         addresses: servers.iter().map(|server| SocketAddr::new(*server, dns::ADDRESS.port())).collect(),
         local_subnets: linked.own.clone(),
+        has_own_routes: extended.cap_add.iter().any(changes_routes),
         namespace: Arc::new(TaskNamespace(linked.netns.clone())),
     }
 }

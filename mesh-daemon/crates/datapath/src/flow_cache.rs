@@ -48,6 +48,8 @@ impl Outdated {
             Change::Nodes(_) | Change::Vteps(_) | Change::Labels(_) | Change::Neighbours(_) => None,
             // Nothing on `lo` is cached.
             Change::Ports(_) => None,
+            // A flow works with either port, and changes it when its action expires.
+            Change::SourcePorts(_) => None,
             // Read before the flow cache; and a packet of a sender that was not yet allowed left no action.
             Change::EspPeers(_) | Change::EspSenders(Edit::Put(..)) => None,
             // A denial leaves no action, and a changed rule has another number. A source leaves a rule only with its last task.

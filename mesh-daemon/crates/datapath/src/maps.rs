@@ -19,7 +19,7 @@ use mesh_common::header::proto;
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey};
 use mesh_common::route::{Prefix, Route};
 use mesh_common::service::{
-    AclKey, Backend, MIN_SLOT_RANGE, SchedulerState, Service, ServiceKey, Slot, SlotRange, TargetKey,
+    AclKey, Backend, MIN_SLOT_RANGE, SchedulerState, Service, ServiceKey, Slot, SlotRange, SourceKey, TargetKey,
 };
 use mesh_common::stats::{StatsLabel, TrafficStats};
 

@@ -35,7 +35,7 @@ pub async fn finding(pins: &Pins, config: &NodeConfig, uplink: &str) -> Option<F
         CHECK,
         format!("plain TCP did not reach {} in the last bulk transfers, which used VXLAN", nodes.join(", ")),
         format!(
-            "open {port}/tcp between the nodes; a firewall that requires a handshake or changes ports rules `--tunnel-tso` out"
+            "open {port}/tcp between the nodes; a firewall that requires a handshake or changes ports, or a card that clears the urgent pointer (Hyper-V may), rules `--tunnel-tso` out"
         ),
     ))
 }

@@ -16,7 +16,7 @@ use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey
 use mesh_common::esp::SenderKey;
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey};
 use mesh_common::route::{Prefix, Route, local_flag};
-use mesh_common::service::{AclKey, Backend, Service, ServiceKey, Slot, TargetKey};
+use mesh_common::service::{AclKey, Backend, Service, ServiceKey, Slot, SourceKey, TargetKey};
 use mesh_common::stats::StatsLabel;
 
 /// The dimensions of a map.
@@ -101,6 +101,7 @@ macro_rules! for_each_table {
             (Slots, slots, SlotRanges<u32, Vec<Slot>>, "SLOTS", mesh_common::limits::SLOTS),
             (Acl, acl, Trie<AclKey, u32>, "ACL", mesh_common::limits::ACL),
             (TargetPorts, target_ports, Hash<TargetKey, u16>, "TARGET_PORTS", mesh_common::limits::TARGET_PORTS),
+            (SourcePorts, source_ports, Hash<SourceKey, [u8; 2]>, "SOURCE_PORTS", mesh_common::limits::SOURCE_PORTS),
             (Rules, rules, Hash<RuleKey, u32>, "RULES", mesh_common::limits::RULES),
             (PortOwners, port_owners, Hash<PortKey, PortOwner>, "PORT_OWNERS", mesh_common::limits::PORT_OWNERS),
             (Ports, ports, Array<u32, u64>, "PORTS", mesh_common::limits::PORT_WORDS),

@@ -7,6 +7,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use mesh_base::cidr::Cidr;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore};
@@ -14,6 +16,7 @@ use tokio::time::timeout;
 
 use super::ADDRESS;
 use super::exchange::{ID_BYTES, Namespace, Transport, exchange};
+use super::laggards::Laggards;
 use super::resolv_conf::HostServers;
 
 /// Concurrent upstream queries that the tasks of a node share, as in Docker. Further queries get SERVFAIL.
@@ -22,8 +25,10 @@ const MAX_SHARED: usize = 1024;
 pub(super) const MAX_RESERVED: usize = 8;
 /// Maximum number of upstream servers, tried in order (`MAXNS` in resolv.conf(5)).
 const MAX_SERVERS: usize = 3;
-/// Timeout per server. The C library's resolver retries after five seconds.
-const UPSTREAM_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The time after which the next server is asked too.
+const NEXT_SERVER_DELAY: Duration = Duration::from_millis(1500);
+/// Timeout per server, as in Docker. The C library's resolver retries after five seconds.
+const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Failure to forward a query.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -43,6 +48,8 @@ pub struct TaskServers {
     pub addresses: Vec<SocketAddr>,
     /// The task's subnets that are not in the zone.
     pub local_subnets: Vec<Cidr>,
+    /// Whether the task may change its routes, as a VPN client does.
+    pub has_own_routes: bool,
     /// The task's network namespace.
     pub namespace: Arc<dyn Namespace>,
 }
@@ -51,6 +58,8 @@ pub struct TaskServers {
 #[derive(Debug)]
 pub(super) struct TaskQueries {
     servers: Option<TaskServers>,
+    /// Of those servers.
+    laggards: Laggards,
     reserved: Semaphore,
     /// Bounded by the server's limit of queries per task.
     pending: Mutex<Vec<Weak<PendingQuery>>>,
@@ -71,7 +80,12 @@ impl TaskQueries {
             servers.addresses.retain(|server| server.ip().to_canonical() != ADDRESS.ip());
         }
         let servers = servers.filter(|servers| !servers.addresses.is_empty());
-        Self { servers, reserved: Semaphore::new(MAX_RESERVED), pending: Mutex::default() }
+        Self {
+            servers,
+            laggards: Laggards::default(),
+            reserved: Semaphore::new(MAX_RESERVED),
+            pending: Mutex::default(),
+        }
     }
 
     /// Equal queries share one exchange. This also ends the loop through a server that forwards back to this resolver.
@@ -86,12 +100,12 @@ impl TaskQueries {
         })
     }
 
-    /// The task's namespace, if only the task reaches `server`. The node asks other servers itself, because a query
+    /// The task's namespace, if only the task may reach `server`. The node asks other servers itself, because a query
     /// from the task would occupy an egress port.
     fn namespace_for(&self, server: IpAddr, is_overlay: impl Fn(IpAddr) -> bool) -> Option<Arc<dyn Namespace>> {
         let own = self.servers.as_ref()?;
         let is_local = server.is_loopback() || own.local_subnets.iter().any(|subnet| subnet.contains(server));
-        (is_local || is_overlay(server)).then(|| Arc::clone(&own.namespace))
+        (own.has_own_routes || is_local || is_overlay(server)).then(|| Arc::clone(&own.namespace))
     }
 }
 
@@ -109,6 +123,8 @@ enum Upstreams {
 /// Client for the upstream servers.
 pub struct Forwarder {
     upstreams: Upstreams,
+    laggards: Laggards,
+    pub(super) delay: Duration,
     pub(super) timeout: Duration,
     pub(super) shared: Semaphore,
 }
@@ -116,7 +132,13 @@ pub struct Forwarder {
 impl Forwarder {
     /// Creates a forwarder that tries the first three `servers` in order.
     pub fn new(servers: Vec<SocketAddr>) -> Self {
-        Self { upstreams: Upstreams::Fixed(servers), timeout: UPSTREAM_TIMEOUT, shared: Semaphore::new(MAX_SHARED) }
+        Self {
+            upstreams: Upstreams::Fixed(servers),
+            laggards: Laggards::default(),
+            delay: NEXT_SERVER_DELAY,
+            timeout: UPSTREAM_TIMEOUT,
+            shared: Semaphore::new(MAX_SHARED),
+        }
     }
 
     /// Creates a forwarder that follows the servers of a resolv.conf.
@@ -149,20 +171,42 @@ impl Forwarder {
     ) -> Result<Vec<u8>, ForwardError> {
         let permit = task.reserved.try_acquire().or_else(|_| self.shared.try_acquire());
         let _permit = permit.map_err(|_| ForwardError::Busy)?;
-        let servers = match (&task.servers, &self.upstreams) {
-            (Some(own), _) => own.addresses.clone(),
-            (None, Upstreams::Fixed(servers)) => servers.clone(),
-            (None, Upstreams::File(file)) => file.current().await,
+        let (mut servers, laggards) = match (&task.servers, &self.upstreams) {
+            (Some(own), _) => (own.addresses.clone(), &task.laggards),
+            (None, Upstreams::Fixed(servers)) => (servers.clone(), &self.laggards),
+            (None, Upstreams::File(file)) => (file.current().await, &self.laggards),
         };
-        let mut last = ForwardError::NoServer;
-        for server in servers.into_iter().take(MAX_SERVERS) {
-            let namespace = task.namespace_for(server.ip(), &is_overlay);
-            let exchanged = timeout(self.timeout, exchange(server, query, transport, namespace)).await;
-            match exchanged.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-                Ok(response) => return Ok(response),
-                Err(error) => last = ForwardError::Unanswered { server, why: error.to_string() },
+        servers.truncate(MAX_SERVERS);
+        let ask = |server: SocketAddr, limit| {
+            let (query, namespace) = (query.to_vec(), task.namespace_for(server.ip(), &is_overlay));
+            async move {
+                let exchanged = timeout(limit, exchange(server, &query, transport, namespace)).await;
+                (server, exchanged.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())))
+            }
+        };
+        let probe = |server| ask(server, self.delay).map(|(_, response)| response.is_ok());
+        laggards.sort(&mut servers, probe);
+        let (mut left, mut asked) = (servers.into_iter().peekable(), FuturesUnordered::new());
+        let (mut silent, mut last) = (Vec::new(), ForwardError::NoServer);
+        loop {
+            if let Some(server) = left.next() {
+                asked.push(ask(server, self.timeout));
+                silent.push(server);
+            }
+            let patience = if left.peek().is_some() { self.delay } else { self.timeout };
+            match timeout(patience, asked.next()).await {
+                Ok(Some((server, Ok(response)))) => {
+                    let overtaken = silent.into_iter().take_while(|it| *it != server);
+                    overtaken.for_each(|it| laggards.add(it, probe));
+                    return Ok(response);
+                }
+                Ok(Some((server, Err(error)))) => {
+                    silent.retain(|it| *it != server || error.kind() == io::ErrorKind::TimedOut);
+                    last = ForwardError::Unanswered { server, why: error.to_string() };
+                }
+                Ok(None) => return Err(last),
+                Err(_) => {}
             }
         }
-        Err(last)
     }
 }

@@ -19,6 +19,7 @@
 
 mod exchange;
 mod forwarder;
+mod laggards;
 mod resolv_conf;
 mod resolver;
 mod server;

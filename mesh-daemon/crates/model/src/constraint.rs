@@ -73,6 +73,12 @@ impl Constraint {
         ["node.id", "node.hostname"].iter().any(|key| self.key.eq_ignore_ascii_case(key))
     }
 
+    /// Whether it asks for the host of this name, or for any other.
+    #[must_use]
+    pub fn is_about_host(&self, name: &str) -> bool {
+        self.key.eq_ignore_ascii_case("node.hostname") && self.value.eq_ignore_ascii_case(name)
+    }
+
     /// Whether no node with this address meets it.
     #[must_use]
     pub fn excludes_address(&self, address: &str) -> bool {
@@ -90,6 +96,7 @@ impl Constraint {
                 Some(former) if former.eq_ignore_ascii_case(&self.value) => self.equal,
                 Some(_) | None => self.compare(&node.id.to_string()),
             },
+            "node.hostname" if node.former_hostnames.iter().any(|name| self.is_about_host(name)) => self.equal,
             "node.hostname" => self.compare(description.map_or("", |description| &description.hostname)),
             "node.ip" => self.compare_address(&node.status.addr),
             "node.role" => self.compare(match node.role {

@@ -302,9 +302,19 @@ pub struct Node {
     /// The manager of the recovered swarm for which it was drained, until the user ends the drain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaced_by: Option<SocketAddr>,
+    /// Earlier names of its host that services still use. Constraints match them as they do the present one.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub former_hostnames: BTreeSet<String>,
 }
 
 impl Node {
+    /// Takes the description that the node has announced. The leader forgets a former name as soon as no service uses it.
+    pub fn describe(&mut self, description: NodeDescription) {
+        self.former_hostnames.extend(self.description.take().map(|before| before.hostname));
+        self.former_hostnames.retain(|name| !name.is_empty() && !name.eq_ignore_ascii_case(&description.hostname));
+        self.description = Some(description);
+    }
+
     /// Whether the node has got a certificate and nothing else, as after a join that crashed.
     #[must_use]
     pub const fn is_unregistered(&self) -> bool {
@@ -333,6 +343,7 @@ impl Node {
             public_key: None,
             encrypts_at_once: false,
             replaced_by: None,
+            former_hostnames: BTreeSet::new(),
         }
     }
 

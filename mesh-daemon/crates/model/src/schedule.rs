@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use croner::Cron;
 use croner::errors::CronError;
-use croner::parser::CronParser;
-use jiff::Timestamp;
+use croner::parser::{CronParser, FixedTimeRule};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
+use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::meta::{Labels, Version};
@@ -23,6 +23,8 @@ pub const ZONE_LABEL: &str = "mesh.schedule.zone";
 pub const TIMEOUT_LABEL: &str = "mesh.schedule.timeout-seconds";
 /// The restarts of a slot in one run, unless the restart policy has a limit.
 pub const MAX_RESTARTS: u64 = 3;
+/// By how much the clocks of managers may differ. A clock that goes back further was wrong.
+const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(5);
 
 const MAX_PATTERN_BYTES: usize = 512;
 /// A month.
@@ -41,7 +43,7 @@ pub struct Schedule {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ScheduleStatus {
-    /// No run is due up to this time. Only a new pattern moves it back.
+    /// No run is due up to this time. Only a new pattern or a corrected clock moves it back.
     pub since: Timestamp,
     /// The start of the run that is under way. Without one, the job has no unfinished task.
     pub running_since: Option<Timestamp>,
@@ -119,7 +121,12 @@ fn cron(pattern: &str) -> Result<Cron, String> {
     }
     // As in Vixie cron, day and weekday must both match if one begins with a star, and otherwise either.
     let needs_both = pattern.split_whitespace().skip(2).step_by(2).any(|field| field.starts_with('*'));
-    let parser = CronParser::builder().sloppy_ranges(true).dom_and_dow(needs_both).build();
+    // As there, a list or range of hours is a fixed time too, which a change of the zone's clocks neither skips nor repeats.
+    let parser = CronParser::builder()
+        .sloppy_ranges(true)
+        .dom_and_dow(needs_both)
+        .fixed_time_rule(FixedTimeRule::NoWildcard)
+        .build();
     let cron = parser.parse(pattern).map_err(|error| culprit(&parser, pattern, &error))?;
     match cron.find_next_occurrence(&Timestamp::UNIX_EPOCH.to_zoned_datetime(TimeZone::UTC), true) {
         Ok(_) => Ok(cron),
@@ -148,6 +155,12 @@ impl ScheduleStatus {
     pub fn end(&mut self, result: RunResult, now: Timestamp) {
         (self.running_since, self.skipped_at, self.last_end) = (None, None, Some((result, now)));
         self.last_success = (result == RunResult::Succeeded).then_some(now).or(self.last_success);
+    }
+
+    /// Goes on from now if a clock that was ahead has used up later times.
+    pub fn follow_clock(&mut self, now: Timestamp) {
+        let times = std::iter::once(&mut self.since).chain(&mut self.running_since);
+        times.filter(|time| time.duration_since(now) > MAX_CLOCK_SKEW).for_each(|time| *time = now);
     }
 
     /// Forgets what a backup says is due or under way: that may have run since.
@@ -233,6 +246,8 @@ mod tests {
             ("30 2 * * *", "Europe/Berlin", "2027-10-30T12:00Z", ["10-31T00:30", "11-01T01:30"]),
             // A leader that has begun the run late, in the repeated hour.
             ("30 2 * * *", "Europe/Berlin", "2027-10-31T01:10Z", ["11-01T01:30", "11-02T01:30"]),
+            ("30 2,14 * * *", "Europe/Berlin", "2027-03-27T14:00Z", ["03-28T01:00", "03-28T12:30"]),
+            ("30 2,14 * * *", "Europe/Berlin", "2027-10-30T14:00Z", ["10-31T00:30", "10-31T13:30"]),
             ("30 * * * *", "Europe/Berlin", "2027-10-31T00:00Z", ["10-31T00:30", "10-31T01:30"]),
         ] {
             let schedule = parse(&[("", pattern), (".zone", zone)]).unwrap().unwrap();

@@ -44,6 +44,7 @@ use crate::model::clock::Clock;
 use crate::model::cluster::DATA_PATH_PORT;
 use crate::model::id::NodeId;
 use crate::model::node::{Node, NodeState};
+use crate::node::address::listen_addr::hostname;
 use crate::report::chain;
 use crate::store::{self, Tables};
 use crate::supervisor::Supervisor;
@@ -71,7 +72,6 @@ pub(super) struct Doctor {
     pub(super) clock: Clock,
     /// Path of the saved assignments.
     pub(super) assignments: PathBuf,
-    pub(super) hostname: String,
     pub(super) supervisor: Supervisor,
     pub(super) snapshot: agent::AgentSnapshot,
     /// The value of `--published-at`.
@@ -171,7 +171,7 @@ fn encryption(why: &str, snapshot: &agent::AgentSnapshot) -> Finding {
 impl Doctor {
     /// Checks this node and its connectivity to managers and members.
     pub(super) async fn check_local(&self) -> Vec<Finding> {
-        let mut findings = named(self.report(false).await.findings, &self.hostname);
+        let mut findings = named(self.report(false).await.findings, &hostname());
         findings.push(Finding::warning(
             "scope",
             "only this node was checked",
@@ -189,14 +189,14 @@ impl Doctor {
             "start the missing managers or restore their network; if a majority is permanently lost, run `docker swarm init --force-new-cluster`"
         };
         findings.push(Finding::broken("quorum", format!("only this node was checked: {why}"), fix));
-        named(findings, &self.hostname)
+        named(findings, &hostname())
     }
 
     /// Checks all nodes: this one directly, which works without a leader, and the others through their sessions.
     pub(super) async fn all(&self, view: &Tables, node_streams: &NodeStreams) -> Vec<Finding> {
         // The other checks would advise to repair a swarm that must stay down.
         if let Some(replaced) = swarm::replaced(view, self.key_store.credentials().identity().node) {
-            return named(vec![replaced], &self.hostname);
+            return named(vec![replaced], &hostname());
         }
         let (findings, is_lost) = self.check_cluster(view, node_streams).await;
         // Retry once: probes can be lost by chance, or on a node that is just starting.
@@ -240,10 +240,11 @@ impl Doctor {
         findings.extend(between);
         findings.extend(subnets(view).into_iter().chain(swarm::full_networks(view)));
         findings.extend(floating::without_nodes(view));
+        findings.extend(swarm::renamed(view));
         findings.extend(left_behind(view).chain(held_for_data(view)).chain(held_by_writer(view)));
         findings.extend(named(
             ports(view).chain(swarm::copy(view)).chain(swarm::brake(view, self.clock.now())).collect(),
-            &self.hostname,
+            &hostname(),
         ));
         (findings, is_lost)
     }
@@ -290,17 +291,7 @@ impl Doctor {
             .chain(neighbours::check())
             .collect();
         let now = self.clock.now();
-        Report {
-            hostname: self.hostname.clone(),
-            findings,
-            vtep: settings.vtep(),
-            mtu,
-            sent_to,
-            heard,
-            esp,
-            esp_udp_port,
-            now,
-        }
+        Report { hostname: hostname(), findings, vtep: settings.vtep(), mtu, sent_to, heard, esp, esp_udp_port, now }
     }
 
     /// The VTEPs of the other nodes, from the assignments.
@@ -464,6 +455,10 @@ impl Doctor {
         let left = own.not_after.duration_since(self.clock.system_time()).unwrap_or_default();
         let validity = own.not_after.duration_since(own.not_before).unwrap_or_default();
         let until = Timestamp::try_from(own.not_after).map_or_else(|_| String::new(), |time| format!("{time:.0}"));
+        if let Some(from) = Timestamp::try_from(own.not_before).ok().filter(|from| *from > self.clock.now()) {
+            let fix = "correct the clocks of this node and the managers; it is then renewed within a minute";
+            return Finding::broken("certificate", format!("not valid before {from:.0}"), fix);
+        }
         // Renewal is due after four fifths of the validity period.
         if left < validity / 5 {
             let fix = "renewal is overdue: check that a manager is reachable, and see the daemon's log";

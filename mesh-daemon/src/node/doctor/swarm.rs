@@ -16,6 +16,7 @@ use crate::model::reason::Reason;
 use crate::model::silence::Stage;
 use crate::model::state::TaskState;
 use crate::model::task::Task;
+use crate::node::manager::former_hostnames;
 use crate::store::{Key, Tables};
 
 /// This node has been fenced.
@@ -24,6 +25,19 @@ pub(super) fn replaced(view: &Tables, own: NodeId) -> Option<Finding> {
     let fix = "run `docker swarm leave --force`, and join there; to keep this swarm instead, shut that one down, and run \
                `docker node update --availability active` for each node";
     Some(Finding::broken("swarm", found, fix))
+}
+
+/// Hosts that have been renamed, and whose former names services still use.
+pub(super) fn renamed(view: &Tables) -> impl Iterator<Item = Finding> {
+    let names = view.nodes().iter().flat_map(|node| node.former_hostnames.iter().map(move |former| (node, former)));
+    names.filter_map(|(node, former)| {
+        let (users, name) =
+            (Vec::from_iter(former_hostnames::users(view, former)), &node.description.as_ref()?.hostname);
+        let found =
+            format!("was renamed from {former}, and constraints on that name still match it: {}", users.join(", "));
+        let fix = format!("write {name} in those constraints");
+        (!users.is_empty()).then(|| Finding { node: name.clone(), ..Finding::warning("host name", found, fix) })
+    })
 }
 
 /// This swarm is a copy. That is no fault: its user may have adopted it.

@@ -4,6 +4,7 @@ mod admission;
 pub(crate) mod backups;
 pub(crate) mod divergence;
 pub(crate) mod fencing;
+pub(crate) mod former_hostnames;
 pub(crate) mod handover;
 mod health;
 pub(crate) mod presence;

@@ -62,6 +62,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::former_hostnames;
 use super::unregistered::Unregistered;
 use crate::cluster::raft::{Follower, Raft, RaftId, RaftMember, Status};
 use crate::model::cluster::Cluster;
@@ -125,7 +126,7 @@ pub(crate) enum RoleAction {
 /// If leadership is lost.
 pub(crate) async fn lead(raft: &Raft, store: &Store, term: u64) -> Result<(), Error> {
     let (_, mut watch) = store.watch();
-    let (mut silent, mut unregistered) = (BTreeMap::new(), Unregistered::default());
+    let (mut silent, mut unregistered, mut names_at) = (BTreeMap::new(), Unregistered::default(), Instant::now());
     loop {
         let (view, status) = (store.view(), raft.status());
         let following = follow(&view, &status, &raft.followers(), &mut silent, Instant::now());
@@ -138,6 +139,10 @@ pub(crate) async fn lead(raft: &Raft, store: &Store, term: u64) -> Result<(), Er
             }
         }
         unregistered.reap(store, Some(term), Instant::now()).await;
+        if names_at.elapsed() >= former_hostnames::INTERVAL {
+            names_at = Instant::now();
+            former_hostnames::forget_unused(store, Some(term)).await;
+        }
         // Plan again on a change or a timeout.
         let _noticed = tokio::time::timeout(POLL_INTERVAL, watch.next()).await;
         while watch.try_next().is_some() {}

@@ -1,5 +1,5 @@
-//! Renews the certificate of a manager that was stopped or partitioned until it expired. Other managers reject it by
-//! then, but it has the CA key and can sign its own.
+//! Renews the certificate of a manager that was stopped or partitioned until it expired, or that has got it from a clock that was
+//! ahead. Other managers reject it, but it has the CA key and can sign its own.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::model::node::Role;
 use crate::node::error::NodeError;
 use crate::store::Store;
 
-/// Issues a new certificate if this manager's has expired, and returns whether it did. A manager that knows that it was
+/// Issues a new certificate if this manager's is not valid now, and returns whether it did. A manager that knows that it was
 /// removed or demoted gets none.
 ///
 /// # Errors
@@ -17,7 +17,7 @@ use crate::store::Store;
 /// If the certificate cannot be signed or saved.
 pub(crate) async fn renew(key_store: &Arc<KeyStore>, store: &Store, clock: &Clock) -> Result<bool, NodeError> {
     let own = key_store.credentials().identity();
-    if own.not_after > clock.system_time() {
+    if own.is_valid_at(clock.system_time()) {
         return Ok(false);
     }
     let is_manager = match store.node(own.node) {
@@ -30,6 +30,6 @@ pub(crate) async fn renew(key_store: &Arc<KeyStore>, store: &Store, clock: &Cloc
     let key_store = Arc::clone(key_store);
     let kept = move || key_store.renewed(joined);
     tokio::task::spawn_blocking(kept).await.map_err(|_| NodeError::Stopping)??;
-    tracing::warn!("this manager's certificate had expired; issued a new one locally");
+    tracing::warn!("this manager's certificate had expired or was not yet valid; issued a new one locally");
     Ok(true)
 }

@@ -123,6 +123,9 @@ async fn local_node(
         host::follow(Arc::clone(remotes), context.published_at, machine, announced.clone()),
     ));
     tasks.spawn(until(stop.clone(), scanner.follow(reserved, announced.clone())));
+    tasks.spawn(until(stop.clone(), async {
+        NodeError::Broken(crate::report::chain(&crate::datapath::facts::carrier::follow().await))
+    }));
     tasks.spawn(announce_trust(Arc::clone(key_store), changes, announced.clone(), stop.clone()));
     tasks.spawn(announce_leaving(context.leaving.subscribe(), announced.clone(), stop.clone()));
     let node_addresses = agent::NodeAddresses {
@@ -145,6 +148,7 @@ async fn until(stop: CancellationToken, part: impl Future<Output = NodeError>) -
 /// Builds the initial announcement.
 fn announcement(context: &NodeContext, key_store: &KeyStore, settings: &Settings, here: &agent::Host) -> Announcement {
     let mut description = context.description.clone();
+    description.hostname = listen_addr::hostname();
     description.tls = ca::issuer_of(&key_store.chain(), &key_store.credentials().roots()).unwrap_or_default();
     Announcement {
         description,
@@ -283,6 +287,7 @@ impl RunningMember {
                 self.find_moved_managers();
                 self.announce_problems();
                 self.announce_cut_off();
+                self.announce_hostname();
                 let now = tokio::time::Instant::now();
                 if self.renew_again.is_some_and(|at| at <= now) {
                     self.renew_again = Some(now + RENEW_RETRY_DELAY);
@@ -327,6 +332,14 @@ impl RunningMember {
             }
             is_new
         });
+    }
+
+    fn announce_hostname(&self) {
+        let name = listen_addr::hostname();
+        if !name.is_empty() && name != self.announcement.borrow().description.hostname {
+            tracing::info!(name, "the host has been renamed");
+            self.announcement.send_modify(|announced| announced.description.hostname = name);
+        }
     }
 
     fn announce_cut_off(&self) {
@@ -502,7 +515,6 @@ fn doctor(context: &NodeContext, parts: ManagerConfig) -> doctor::Doctor {
         members: parts.members,
         clock: parts.clock,
         assignments: context.paths.assignments(),
-        hostname: context.description.hostname.clone(),
         supervisor: context.supervisor.clone(),
         snapshot: context.snapshot.clone(),
         published_at: context.published_at,

@@ -84,7 +84,13 @@ impl Node {
             return self.abandon().await.and(Err(error));
         }
         self.until_it_leads().await;
+        self.run_until(Instant::now() + PROMOTION_TIMEOUT, Self::is_registered).await?;
         Ok(node_id)
+    }
+
+    /// Whether the leader has stored this node's description, so that commands find it by its name. True if it never will.
+    fn is_registered(&self) -> bool {
+        self.member().is_none_or(|member| member.role.record.is_some())
     }
 
     /// Applies the plan for a command's intent, and fails if the node ends up with a fault.
@@ -145,8 +151,8 @@ impl Node {
         self.complete(lock).await?;
         let deadline = Instant::now() + PROMOTION_TIMEOUT;
         let is_over = |node: &Self| match role {
-            Role::Worker => node.member().is_none_or(|member| member.role.record.is_some()),
-            Role::Manager => node.fault().is_some() || node.manager().is_some(),
+            Role::Worker => node.is_registered(),
+            Role::Manager => node.fault().is_some() || node.manager().is_some() && node.is_registered(),
         };
         if self.run_until(deadline, is_over).await? {
             self.complete(None).await?;

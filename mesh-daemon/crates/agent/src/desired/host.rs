@@ -36,6 +36,7 @@ pub(super) fn local_node(facts: &NodeFacts, assignments: &Assignments) -> LocalN
         ban,
         admit,
         egress: vec![EgressRules { links: None, ban: ban_egress, admit: admit_egress }],
+        source_ports: Vec::new(),
         salt: facts.salt,
         secrets: Vec::new(),
         esp: EspConfig {

@@ -7,6 +7,7 @@ mod firewall;
 mod former_targets;
 mod gossip_state;
 mod host;
+mod source_ports;
 mod stale_addresses;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -156,6 +157,7 @@ pub(super) fn desired(
     }
     add_host_ports(&mut desired, links, assignments);
     desired.node.egress.extend(firewall::of_services(assignments, links));
+    desired.node.source_ports = source_ports::of_tasks(assignments, links);
     desired.access = access::access(assignments, &Vec::from_iter(made.into_keys()), &desired.endpoints);
     fit_ports(&mut desired, &mut omitted);
     host::publish(&mut desired, facts);

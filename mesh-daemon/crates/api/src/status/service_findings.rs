@@ -10,7 +10,7 @@ use mesh_model::id::NodeId;
 use mesh_model::inspection::Inspections;
 use mesh_model::node::{Availability, Node, NodeState};
 use mesh_model::reason::{Filter, Obstacle, Reason};
-use mesh_model::schedule::{RunResult, SCHEDULE_LABEL, TIMEOUT_LABEL};
+use mesh_model::schedule::{RunResult, TIMEOUT_LABEL};
 use mesh_model::service::{PERIODIC_DELAY, REBALANCE_LABEL, Service};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
@@ -257,10 +257,7 @@ impl<'a> Examined<'a> {
             ),
             (_, None) => {
                 let next = schedule.after(status.since).unwrap_or(Timestamp::MAX);
-                (
-                    format!("its next run is at {next:.0}"),
-                    format!("correct the clocks of the managers, and change {SCHEDULE_LABEL} once"),
-                )
+                (format!("its next run is at {next:.0}"), "correct the clocks of the managers".to_owned())
             }
         };
         Some(self.finding(format!("{name}: {}; {success}", found.trim_end_matches("; ")), format!("{fix}; {again}")))

@@ -56,6 +56,11 @@ pub enum PeerError {
 }
 
 impl Peer {
+    /// Whether the time is within its validity period. That may still lie ahead, if the issuer's clock did.
+    pub fn is_valid_at(&self, time: SystemTime) -> bool {
+        (self.not_before..self.not_after).contains(&time)
+    }
+
     /// Reads a certificate. Does not verify it.
     ///
     /// # Errors

@@ -247,7 +247,8 @@ fn authority(now: SystemTime) -> CertificateParams {
     params.distinguished_name.push(DnType::CommonName, ROOT_NAME);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    params.not_before = (now - BACKDATED).into();
+    // Nothing renews it, so it must not depend on a clock that may be ahead.
+    params.not_before = SystemTime::UNIX_EPOCH.into();
     params.not_after = (now + ROOT_VALIDITY).into();
     params.use_authority_key_identifier_extension = true;
     params

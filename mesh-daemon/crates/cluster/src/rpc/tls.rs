@@ -139,7 +139,7 @@ impl ActiveConfig {
         let mut server = ServerConfig::builder_with_details(provider.clone(), Arc::new(Time(clock.clone())))
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(TlsError::Tls)?
-            .with_client_cert_verifier(Arc::new(AllowExpiredVerifier(verifier.clone())))
+            .with_client_cert_verifier(Arc::new(AnyPeriodVerifier(verifier.clone())))
             .with_single_cert(chain.clone(), key.clone_key())
             .map_err(TlsError::Tls)?;
         server.alpn_protocols = vec![PROTOCOL.to_vec()];
@@ -214,11 +214,11 @@ impl TimeProvider for Time {
     }
 }
 
-/// Also accepts expired certificates that were valid when they expired. The server allows such a client only to renew.
+/// Also accepts a certificate outside its validity period, if it is valid at the nearest time within. The server allows such a client only to renew.
 #[derive(Debug)]
-struct AllowExpiredVerifier(Arc<dyn ClientCertVerifier>);
+struct AnyPeriodVerifier(Arc<dyn ClientCertVerifier>);
 
-impl ClientCertVerifier for AllowExpiredVerifier {
+impl ClientCertVerifier for AnyPeriodVerifier {
     fn client_auth_mandatory(&self) -> bool {
         self.0.client_auth_mandatory()
     }
@@ -233,18 +233,12 @@ impl ClientCertVerifier for AllowExpiredVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let verified = self.0.verify_client_cert(end_entity, intermediates, now);
-        let has_expired = matches!(
-            verified,
-            Err(rustls::Error::InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. }))
-        );
-        match Peer::from_certificate(end_entity) {
-            Ok(peer) if has_expired => {
-                let end = peer.not_after.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-                self.0.verify_client_cert(end_entity, intermediates, UnixTime::since_unix_epoch(end))
-            }
-            _ => verified,
-        }
+        let unix = |time: SystemTime| {
+            UnixTime::since_unix_epoch(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
+        };
+        let nearest = Peer::from_certificate(end_entity)
+            .map_or(now, |peer| now.max(unix(peer.not_before)).min(unix(peer.not_after)));
+        self.0.verify_client_cert(end_entity, intermediates, nearest)
     }
 
     fn verify_tls12_signature(

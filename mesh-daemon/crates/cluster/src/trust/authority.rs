@@ -168,8 +168,8 @@ impl Authority {
     async fn renew(&self, csr: &str, peer: &Peer) -> Result<IssuedCert, RpcError> {
         let trusted = self.registry.trusted()?;
         let role = self.recorded(peer)?;
-        if peer.not_after <= self.clock.system_time() && !self.is_last(peer) {
-            let text = "the certificate has expired and is not the node's latest: leave the swarm and join again";
+        if !peer.is_valid_at(self.clock.system_time()) && !self.is_last(peer) {
+            let text = "the certificate has expired or is not yet valid, and is not the node's latest: leave the swarm and join again";
             return Err(RpcError::new(Code::PermissionDenied, text));
         }
         let to = Subject { node: peer.node, role, cluster: trusted.cluster };

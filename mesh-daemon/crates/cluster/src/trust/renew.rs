@@ -88,6 +88,13 @@ impl Renewal {
                 () = tokio::time::sleep(retry_after(failed)), if failed > 0 => {}
             }
             match self.renew().await {
+                Ok(()) if !self.key_store.credentials().identity().is_valid_at(self.clock.system_time()) => {
+                    failed += 1;
+                    tracing::warn!(
+                        failed,
+                        "the renewed certificate is not valid now: this node's clock or the manager's is wrong"
+                    );
+                }
                 Ok(()) => {
                     failed = 0;
                     jitter = (self.jitter)();
@@ -102,10 +109,15 @@ impl Renewal {
     }
 
     async fn due(&self, jitter: f64) {
-        let at = renew_at(&self.key_store.credentials().identity(), jitter);
-        while let Ok(left) = at.duration_since(self.clock.system_time()) {
+        while let Some(left) = self.time_left(jitter) {
             tokio::time::sleep(left.min(POLL_INTERVAL)).await;
         }
+    }
+
+    /// None if the renewal is due. So it is for a certificate from a clock that was ahead.
+    fn time_left(&self, jitter: f64) -> Option<Duration> {
+        let (own, now) = (self.key_store.credentials().identity(), self.clock.system_time());
+        renew_at(&own, jitter).duration_since(now).ok().filter(|_| own.is_valid_at(now))
     }
 
     /// Renews now, at the first manager that answers. The leader is asked first: another may not know yet that the

@@ -1,4 +1,4 @@
-//! Rules for the destinations of tasks outside their networks.
+//! What tasks send out of their networks: rules for its destinations, and its source ports.
 
 use serde::Deserialize;
 
@@ -27,4 +27,14 @@ impl EgressRules {
     pub(crate) fn acl_entries(&self) -> usize {
         self.ban.len() + self.admit.len() + 1
     }
+}
+
+/// The published UDP ports of one task. Its datagrams from a target leave from the published port.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SourcePorts {
+    /// The host sides of its links.
+    pub links: Vec<String>,
+    /// Each target with its published port.
+    pub ports: Vec<(u16, u16)>,
 }

@@ -20,7 +20,7 @@ use self::esp_config::{EspConfig, PublicKey, Secret};
 use super::maglev;
 
 pub use self::balancing::Balancing;
-pub use self::egress::EgressRules;
+pub use self::egress::{EgressRules, SourcePorts};
 pub use self::esp_config::PairEncryption;
 pub use self::port::{Bind, Port, Protocol};
 pub use self::port_range::PortRange;
@@ -88,6 +88,9 @@ pub struct LocalNode {
     /// Where tasks may not send to.
     #[serde(default)]
     pub egress: Vec<EgressRules>,
+    /// The tasks whose datagrams leave from published ports.
+    #[serde(default)]
+    pub source_ports: Vec<SourcePorts>,
     /// The node's input to key derivation: non-zero, and new after each boot. Without it the node cannot use encrypted
     /// networks.
     #[serde(default)]

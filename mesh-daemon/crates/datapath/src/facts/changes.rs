@@ -12,7 +12,7 @@ use crate::sys;
 
 /// Maximum number of notifications per read; the rest wait for the next.
 const MAX_BURST: usize = 4096;
-/// Room for the notification of a neighbour, which takes about 100 bytes.
+/// Room for the notification of a neighbour, which takes about 100 bytes, and for the header of a link's.
 const MESSAGE_LEN: usize = 512;
 const ADDRESSES: [u32; 2] = [libc::RTNLGRP_IPV4_IFADDR, libc::RTNLGRP_IPV6_IFADDR];
 const ROUTES: [u32; 5] = [
@@ -45,6 +45,10 @@ impl Changes {
         Self::of(&[&ADDRESSES[..], &ROUTES].concat())
     }
 
+    pub(super) fn of_links() -> io::Result<Self> {
+        Self::of(&[libc::RTNLGRP_LINK])
+    }
+
     pub(super) fn of_neighbours() -> io::Result<Self> {
         Self::of(&[libc::RTNLGRP_NEIGH])
     }
@@ -65,7 +69,7 @@ impl Changes {
     }
 
     /// Reads notifications until one is wanted. Fails if some were lost.
-    pub(super) async fn until(&self, is_wanted: impl Fn(&[u8]) -> bool) -> io::Result<()> {
+    pub(super) async fn until(&self, mut is_wanted: impl FnMut(&[u8]) -> bool) -> io::Result<()> {
         let socket = sys::register_socket(self.0.as_fd())?;
         loop {
             let mut message = Vec::with_capacity(MESSAGE_LEN);

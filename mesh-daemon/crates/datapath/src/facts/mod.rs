@@ -3,6 +3,7 @@
 //! Read-only but for one thing: it asks the kernel to resolve the next hop to a node, since an XDP program cannot.
 
 pub(crate) mod addresses;
+pub mod carrier;
 mod changes;
 pub(super) mod esp_device;
 mod neighbours;
@@ -16,7 +17,6 @@ use futures_util::TryStreamExt as _;
 use mesh_common::addr::Mac;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage, LinkXdp};
-use netlink_packet_route::neighbour::{NeighbourFlags, NeighbourState};
 use netlink_packet_route::route::{RouteFlags, RouteMessage};
 use rtnetlink::Handle;
 use tokio::time::Instant;
@@ -352,7 +352,7 @@ impl Observer {
         }
         for (ifindex, address) in stale {
             // Its interface may be gone, or the table full: that node waits, and no other.
-            let _next_pass = self.resolve(ifindex, address).await;
+            let _next_pass = neighbours::resolve(self.handle(), ifindex, address).await;
         }
         Ok(paths)
     }
@@ -395,17 +395,6 @@ impl Observer {
         }
         self.hops.insert((from, to), hop);
         Ok(hop)
-    }
-
-    /// Makes the kernel ask for a link-layer address, as a packet to it would (`ip neigh ... use`).
-    async fn resolve(&self, ifindex: u32, addr: IpAddr) -> Result<(), NetlinkError> {
-        let ask = self.handle().neighbours().add(ifindex, addr);
-        ask.state(NeighbourState::None)
-            .flags(NeighbourFlags::Use)
-            .replace()
-            .execute()
-            .await
-            .map_err(request("resolve the next hop"))
     }
 }
 

@@ -8,7 +8,9 @@ use futures_util::TryStreamExt as _;
 use mesh_common::addr::Mac;
 use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState};
+use netlink_packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
+};
 use rtnetlink::Handle;
 
 use super::{Changes, mac_of};
@@ -60,19 +62,28 @@ impl Neighbours {
     }
 }
 
+/// Makes the kernel ask for a link-layer address, as a packet to it would (`ip neigh ... use`).
+pub(super) async fn resolve(handle: &Handle, ifindex: u32, addr: IpAddr) -> Result<(), NetlinkError> {
+    let ask = handle.neighbours().add(ifindex, addr).state(NeighbourState::None).flags(NeighbourFlags::Use);
+    ask.replace().execute().await.map_err(request("resolve the next hop"))
+}
+
+pub(super) fn address(entry: &NeighbourMessage) -> Option<IpAddr> {
+    entry.attributes.iter().find_map(|attribute| match attribute {
+        NeighbourAttribute::Destination(NeighbourAddress::Inet(v4)) => Some(IpAddr::V4(*v4)),
+        NeighbourAttribute::Destination(NeighbourAddress::Inet6(v6)) => Some(IpAddr::V6(*v6)),
+        _ => None,
+    })
+}
+
 fn usable(entry: &NeighbourMessage) -> Option<(Key, Neighbour)> {
-    let (mut addr, mut mac) = (None, None);
-    for attribute in &entry.attributes {
-        match attribute {
-            NeighbourAttribute::Destination(NeighbourAddress::Inet(v4)) => addr = Some(IpAddr::V4(*v4)),
-            NeighbourAttribute::Destination(NeighbourAddress::Inet6(v6)) => addr = Some(IpAddr::V6(*v6)),
-            NeighbourAttribute::LinkLayerAddress(bytes) => mac = mac_of(bytes),
-            _ => {}
-        }
-    }
+    let mac = entry.attributes.iter().find_map(|attribute| match attribute {
+        NeighbourAttribute::LinkLayerAddress(bytes) => mac_of(bytes),
+        _ => None,
+    });
     let fresh = match entry.header.state {
         NeighbourState::Failed | NeighbourState::Incomplete | NeighbourState::None => return None,
         state => matches!(state, NeighbourState::Reachable | NeighbourState::Permanent),
     };
-    Some(((entry.header.ifindex, addr?), Neighbour { mac: mac?, fresh }))
+    Some(((entry.header.ifindex, address(entry)?), Neighbour { mac: mac?, fresh }))
 }

@@ -31,7 +31,9 @@ pub enum PreflightError {
         release: String,
     },
     /// No type information.
-    #[error("no BTF at {BTF}: run a kernel built with CONFIG_DEBUG_INFO_BTF=y, as the distributions' are")]
+    #[error(
+        "no BTF at {BTF}: run a kernel built with CONFIG_DEBUG_INFO_BTF=y. Raspberry Pi OS has none, but Ubuntu and Debian for that board have"
+    )]
     Btf,
     /// No bpffs.
     #[error("{} is not on a bpffs: mount one with `mount -t bpf bpf /sys/fs/bpf`", path.display())]

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey};
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey, network_flag, node_flag, peer_flag};
+use mesh_common::service::SourceKey;
 use mesh_common::snat::FIRST_DYNAMIC_PORT;
 use mesh_common::{ABI_VERSION, limits};
 
@@ -46,6 +47,7 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
     let owners = access::render(desired, &numbers, &mut tables, &mut waiting);
     services::render(desired, facts, before, &owners, &mut acls, &mut tables, &mut waiting);
     acl::render_egress(&desired.node, facts, &mut acls, &mut tables);
+    render_source_ports(desired, facts, &mut tables);
     routes::render(desired, facts, before, &mut tables, &mut waiting);
     let own = |v4| desired.node.own_address(v4).map_or(Addr::ZERO, addr);
     let (ports, shared_ports) = masquerade::ports(desired.node.masquerade_ports, facts);
@@ -91,6 +93,17 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
         },
     );
     (tables, waiting)
+}
+
+/// Of several published ports with one target, the first counts.
+fn render_source_ports(desired: &Desired, facts: &Facts, tables: &mut Tables) {
+    let entries = desired.node.source_ports.iter().flat_map(|task| {
+        let links = task.links.iter().filter_map(|name| facts.interfaces.get(name));
+        links.flat_map(|link| task.ports.iter().map(|ports| (link.ifindex, *ports)))
+    });
+    for (ifindex, (target, published)) in entries.take(limits::SOURCE_PORTS as usize) {
+        tables.source_ports.entry(SourceKey::new(ifindex, target.to_be_bytes())).or_insert(published.to_be_bytes());
+    }
 }
 
 /// The bitmap of the ports for which the programs of `lo` look at a packet.

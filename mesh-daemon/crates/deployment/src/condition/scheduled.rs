@@ -9,7 +9,7 @@ use mesh_store::node_matches;
 
 use super::{Observed, Verdict, is_unplaced};
 
-/// How late a run may begin, and by how much the clocks of managers may differ.
+/// How late a run may begin.
 const DUE_TIMEOUT: SignedDuration = SignedDuration::from_mins(5);
 
 impl Observed<'_> {
@@ -35,9 +35,7 @@ impl Observed<'_> {
             return Some((ServiceState::Failed, ServiceReason::RunFailed, witness));
         }
         let is_late = schedule.after(status.since).is_none_or(|due| self.now.duration_since(due) > DUE_TIMEOUT);
-        // A leader whose clock was ahead has used up the times until then.
-        let is_ahead = status.since.duration_since(self.now) > DUE_TIMEOUT;
-        if status.skipped_at.is_some() || is_late || is_ahead {
+        if status.skipped_at.is_some() || is_late {
             return Some((ServiceState::Degraded, ServiceReason::Overdue, None));
         }
         if status.running_since.is_none() {

@@ -1,5 +1,7 @@
 //! Tests of serving and forwarding, on loopback sockets.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -186,4 +188,51 @@ async fn a_query_that_comes_back_is_not_forwarded_again() {
     assert_eq!(data(&ask(address, "www.example.org.").await), ["192.0.2.80"]);
     let counters = resolver.counters();
     assert!(counters.forwarded <= 2 && counters.refused == 0, "{counters:?}");
+}
+
+/// A server that answers with `code` after `delay`, unless it is mute.
+fn delayed(running: &mut JoinSet<()>, code: ResponseCode, delay: Duration, is_mute: Arc<AtomicBool>) -> SocketAddr {
+    let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    socket.set_nonblocking(true).unwrap();
+    let (address, socket) = (socket.local_addr().unwrap(), UdpSocket::from_std(socket).unwrap());
+    running.spawn(async move {
+        let mut query = [0; 512];
+        while let Ok((_, from)) = socket.recv_from(&mut query).await {
+            if !is_mute.load(Ordering::Relaxed) {
+                tokio::time::sleep(delay).await;
+                let response = Message::error_msg(u16::from_be_bytes([query[0], query[1]]), OpCode::Query, code);
+                socket.send_to(&response.to_vec().unwrap(), from).await.unwrap();
+            }
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn a_server_that_needs_three_seconds_is_heard_also_behind_a_dead_one() {
+    let mut running = JoinSet::new();
+    let servers = [true, false]
+        .map(|is_mute| delayed(&mut running, ResponseCode::NoError, Duration::from_secs(3), Arc::new(is_mute.into())));
+    let resolver = Resolver::new(zone(), Forwarder::new(servers.to_vec()), StdRng::seed_from_u64(1));
+    assert_eq!(forward(&resolver, &View::new(vec![FRONT]), "a.example.", 1).await, ResponseCode::NoError);
+}
+
+#[tokio::test]
+async fn a_dead_server_is_asked_last_until_it_answers_again() {
+    let (mut running, is_mute) = (JoinSet::new(), Arc::new(AtomicBool::new(true)));
+    let own = delayed(&mut running, ResponseCode::NoError, Duration::from_millis(50), Arc::clone(&is_mute));
+    let public = delayed(&mut running, ResponseCode::NXDomain, Duration::ZERO, Arc::default());
+    let resolver = Resolver::new(zone(), Forwarder::new(vec![own, public]), StdRng::seed_from_u64(1));
+    let view = View::new(vec![FRONT]);
+    assert_eq!(forward(&resolver, &view, "a.example.", 1).await, ResponseCode::NXDomain);
+    // Only its probe can have found it alive, so the other server is still the first.
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    is_mute.store(false, Ordering::Relaxed);
+    assert_eq!(forward(&resolver, &view, "b.example.", 2).await, ResponseCode::NXDomain);
+    let has_its_place = async {
+        while forward(&resolver, &view, "c.example.", 3).await != ResponseCode::NoError {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(SHORT_TIMEOUT, has_its_place).await.unwrap();
 }

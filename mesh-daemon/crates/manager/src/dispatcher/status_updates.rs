@@ -153,7 +153,7 @@ fn record(node: &mut Node, announcement: &Announcement, verdict: &Verdict, now: 
         return;
     };
     let is_ignored = |ip: &IpAddr| grant.ignored.iter().any(|(ignored, _)| *ignored == ip.to_canonical());
-    node.description = Some(announcement.description.clone());
+    node.describe(announcement.description.clone());
     node.status.addr.clone_from(&announcement.addr);
     node.vteps.clone_from(&announcement.vteps);
     node.addresses = announcement.addresses.iter().copied().filter(|ip| !is_ignored(ip)).collect();

@@ -29,6 +29,7 @@ pub(super) fn plan<'a>(
     plan: &mut Plan,
 ) -> Vec<&'a Slot> {
     let (now, mut status, mut work) = (context.now, before.clone(), Plan::default());
+    status.follow_clock(now);
     let (mut staying, mut course) = (Vec::new(), None);
     if let Some(begun) = status.running_since {
         staying = fill_slots(context, service, &mut work);

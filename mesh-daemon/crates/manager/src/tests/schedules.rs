@@ -128,6 +128,19 @@ fn a_restore_makes_up_no_run() {
     assert_eq!(world.starts(), 0);
 }
 
+#[test]
+fn after_a_clock_that_was_ahead_the_runs_go_on_from_now() {
+    for seconds in [3600, 30 * 86_400] {
+        let mut world = every_minute(ONCE);
+        world.set_clock_by(seconds);
+        world.set_clock_by(-seconds);
+        assert_eq!(world.starts(), 1);
+        world.set_clock_by(20);
+        world.set_clock_by(60);
+        assert_eq!(world.starts(), 3);
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
@@ -136,7 +149,11 @@ proptest! {
     fn leaders_neither_double_nor_lose_a_run(steps in prop::collection::vec((-150_i64..200, 0_u8..4), 1..24)) {
         let mut world = every_minute(ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 2 });
         let (mut reached, mut runs) = (world.now().as_second() / 60, 0);
+        let mut latest = world.now().as_second();
         for (seconds, kind) in steps {
+            // The clocks differ by no more than they may.
+            let seconds = seconds.max(latest - 300 - world.now().as_second());
+            latest = latest.max(world.now().as_second() + seconds);
             world.clock.fetch_add(seconds * 1000, Ordering::Relaxed);
             world.is_forgetful = kind == 0;
             if kind == 1 {

@@ -178,6 +178,8 @@ pub(super) struct Machine {
     knowledge: Knowledge,
     before: Company,
     cut_off_at: Option<Instant>,
+    /// When it was last a standby that heard nobody. It may have been deaf, so its offer must not displace a holder.
+    unheard_at: Option<Instant>,
     /// When it was last as fit as any other.
     matched_at: Instant,
     hook: Option<HookSchedule>,
@@ -281,6 +283,7 @@ impl Machine {
             knowledge: Knowledge::None,
             before: Company::default(),
             cut_off_at: None,
+            unheard_at: None,
             matched_at: now,
             hook,
         }
@@ -299,6 +302,8 @@ impl Machine {
         let (company, held) = (Company::of(self.own, seen), self.holds());
         self.hook.iter_mut().zip(seen.hook).for_each(|(hook, result)| hook.finish(result, now));
         self.cut_off_at = seen.is_cut_off().then_some(now).or(self.cut_off_at);
+        self.unheard_at =
+            (!held && !seen.is_held && !seen.hears && seen.others.count > 0).then_some(now).or(self.unheard_at);
         self.matched_at = if seen.fitness.is_surpassed { self.matched_at } else { now };
         let told = if seen.others.has_holder() { Knowledge::Current } else { self.knowledge };
         self.knowledge = if seen.obstacle().is_some() || seen.is_deaf() { told.min(Knowledge::Outdated) } else { told };
@@ -435,7 +440,7 @@ impl Machine {
             is_reluctant: seen.fitness.is_reluctant || self.hook.as_ref().is_some_and(|hook| hook.keeps_failing(now)),
             lacks_port: seen.fitness.lacks_port
                 || seen.fitness.is_surpassed && (!holds || now - self.matched_at >= SURPASS_DELAY),
-            was_cut_off: holds && self.was_cut_off(CUT_OFF_MEMORY, now),
+            was_cut_off: holds && self.cut_off_at.max(self.unheard_at).is_some_and(|at| now - at < CUT_OFF_MEMORY),
             hook: self.hook.as_ref().filter(|_| holds).map_or(HookState::None, HookSchedule::state),
         }
     }

@@ -267,3 +267,32 @@ fn a_standby_has_the_clients_within_a_second_of_a_power_cut() {
         world.assert_one_holder();
     }
 }
+
+/// It finds the others dead one by one, the holder first, and they still hear its offers.
+#[test]
+fn no_holder_yields_to_a_deaf_node_without_a_gateway() {
+    for mut world in worlds().filter(|world| world.nodes.len() > 2) {
+        let (holder, now) = (world.router.0, world.start + TICK * (world.tick + 1));
+        let deaf = (holder + 1) % world.nodes.len();
+        let ([holder_id, deaf_id], mut others) = ([holder, deaf].map(|at| world.id(at)), world.others(deaf));
+        others.present.retain(|(node, _)| *node != holder_id);
+        others.candidates.retain(|it| it.node == deaf_id);
+        others.suspects = 0;
+        let seen = Observation {
+            others: &others,
+            fitness: Fitness::default(),
+            has_link: true,
+            is_held: false,
+            is_served: true,
+            generation: world.nodes[deaf].generation,
+            hears: false,
+            gateway: None,
+            rival: None,
+            hook: None,
+        };
+        let offer = world.nodes[deaf].machine.as_mut().unwrap().step(&seen, now).offer.unwrap();
+        let offers = [(holder_id, world.nodes[holder].offer.unwrap()), (deaf_id, offer)];
+        let candidates = offers.map(|(node, offer)| Candidate { node, offer, is_absent: false });
+        assert_eq!(decide(ADDRESS, holder_id, &candidates), Decision::Hold, "seed {}", world.seed);
+    }
+}

@@ -143,7 +143,7 @@ mod tests {
         ] {
             let peer = role.map(|role| Peer { node: NodeId::from_u128(3), role, ..named.clone() });
             let from = ([192, 0, 2, 3], 3).into();
-            let caller = Caller { peer, has_expired: false, from, authorizer: Arc::new(AsCertified) };
+            let caller = Caller { peer, is_out_of_period: false, from, authorizer: Arc::new(AsCertified) };
             let request = Request::post("/forwarded/mesh.v1.Health/Check").header(ADDRESS, "192.0.2.2:2");
             let mut request = request.header(CERTIFICATE, STANDARD.encode(&certificate)).body(Body::empty()).unwrap();
             let found = destination(&mut request, &caller).map(|destination| match destination {

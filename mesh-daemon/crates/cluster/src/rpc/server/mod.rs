@@ -86,7 +86,7 @@ struct Caller {
     /// None if the client presented no certificate.
     peer: Option<Peer>,
     /// Whether the certificate has expired.
-    has_expired: bool,
+    is_out_of_period: bool,
     from: SocketAddr,
     authorizer: Arc<dyn Authorizer>,
 }
@@ -163,10 +163,10 @@ impl Server {
             return tracing::warn!(%from, "management connection refused: not a node certificate of this cluster");
         };
         let chain = tls.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-        let has_expired = peer.as_ref().is_some_and(|peer| peer.not_after <= self.credentials.now());
-        let good = peer.clone().filter(|_| !has_expired);
+        let is_out_of_period = peer.as_ref().is_some_and(|peer| !peer.is_valid_at(self.credentials.now()));
+        let good = peer.clone().filter(|_| !is_out_of_period);
         let admitted = good.and_then(|peer| Some((self.authorizer.admits(&peer).ok()?, peer)));
-        let caller = Caller { peer, has_expired, from, authorizer: self.authorizer.clone() };
+        let caller = Caller { peer, is_out_of_period, from, authorizer: self.authorizer.clone() };
         match admitted {
             Some((role, peer)) => {
                 drop(permit);

@@ -45,13 +45,13 @@ fn caller<T>(request: &Request<T>) -> Result<&Caller, RpcError> {
 
 /// Authorises any node of the cluster.
 pub(super) fn authorize_node(caller: &Caller) -> Result<Peer, RpcError> {
-    if caller.has_expired {
+    if caller.is_out_of_period {
         return Err(RpcError::new(Code::Unauthenticated, "x509: certificate has expired or is not yet valid"));
     }
     authorize_renewal(caller)
 }
 
-/// Like `authorize_node`, but accepts an expired certificate.
+/// Like `authorize_node`, but accepts a certificate that has expired or is not yet valid.
 fn authorize_renewal(caller: &Caller) -> Result<Peer, RpcError> {
     let peer =
         caller.peer.clone().ok_or_else(|| RpcError::new(Code::Unauthenticated, "no client certificates in request"))?;
