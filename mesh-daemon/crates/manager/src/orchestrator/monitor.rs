@@ -45,13 +45,18 @@ pub(super) fn plan(context: &Context<'_>, service: &Service, slots: &[&Slot], pl
     let tasks = slots.iter().flat_map(|slot| &slot.tasks).filter(|task| is_new(task));
     for task in tasks {
         if let Some(failed_at) = earlier_failure(service, task) {
-            last_done = last_done.max(Some(failed_at.min(context.now)));
+            // A time from a clock that was ahead would hold the update up until then.
+            last_done = last_done.max(Some(failed_at).filter(|at| *at <= context.now));
             continue;
         }
         let seen_at = task.meta.updated_at.min(context.now);
         let since = match task.monitored {
             Some(Monitored::Failed) => continue,
-            Some(Monitored::RunningSince(since)) => Some(since.min(context.now)),
+            Some(Monitored::RunningSince(since)) if since > context.now => {
+                plan.actions.push(Action::Monitor { task: task.id, seen: Monitored::RunningSince(context.now) });
+                Some(context.now)
+            }
+            Some(Monitored::RunningSince(since)) => Some(since),
             None if task.status.state == TaskState::Running => {
                 plan.actions.push(Action::Monitor { task: task.id, seen: Monitored::RunningSince(seen_at) });
                 Some(seen_at)
@@ -60,7 +65,8 @@ pub(super) fn plan(context: &Context<'_>, service: &Service, slots: &[&Slot], pl
         };
         last_done = last_done.max(since);
         let is_early = since.is_none_or(|since| seen_at <= later(since, config.monitor));
-        if is_early && has_failed(service, task, status.started_at) && config.failure_action != FailureAction::Continue
+        let begun = status.started_at.filter(|at| *at <= context.now);
+        if is_early && has_failed(service, task, begun) && config.failure_action != FailureAction::Continue
         {
             plan.actions.push(Action::Monitor { task: task.id, seen: Monitored::Failed });
             (rollout.failures, rollout.last_failed) = (rollout.failures + 1, Some(task.id));

@@ -542,6 +542,17 @@ fn tasks_of_a_node_that_is_away_for_a_day_are_given_up() {
 }
 
 #[test]
+fn a_clock_that_is_set_back_does_not_hold_up_an_update() {
+    let mut world = Fixture::new(1);
+    world.with_service(replicas(1));
+    world.change(image("next"));
+    assert_eq!(world.update_state(), Some(UpdateState::Updating));
+    world.clock.fetch_sub(24 * 3_600_000, Ordering::Relaxed);
+    world.pass_time(60.0);
+    assert_eq!(world.update_state(), Some(UpdateState::Completed));
+}
+
+#[test]
 fn a_clock_that_is_set_back_does_not_hold_up_a_restart() {
     let mut world = Fixture::new(3);
     world.with_service(replicas(2));
