@@ -287,7 +287,8 @@ mod tests {
     fn every_smoke_test_exists() {
         for (target, names) in [SMOKE_TESTS, ESP_SMOKE_TEST, LONG] {
             for name in names {
-                let item = name.rsplit_once("::").map_or(format!("fn {name}"), |(_, module)| format!("mod {module};"));
+                let item =
+                    name.rsplit_once("::").map_or(format!("fn {name}"), |(_, module)| format!("mod {module}[; ]"));
                 command::read(command::program("grep").args(["-r", &item, &format!("tests/{target}")])).unwrap();
             }
         }

@@ -309,7 +309,12 @@ fn replace(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Tas
     // The update or drain that started it beside its predecessor would try again at once, and for ever.
     let is_newest = slot.live().last().is_some_and(|newest| newest.id == task.id);
     let retry = later(task.meta.updated_at, task.spec.restart.delay);
-    if has_other && has_ended && is_newest && task.spec_version == service.spec_version && (task.meta.updated_at..retry).contains(&context.now) {
+    if has_other
+        && has_ended
+        && is_newest
+        && task.spec_version == service.spec_version
+        && (task.meta.updated_at..retry).contains(&context.now)
+    {
         plan.wake_at(retry);
         return;
     }

@@ -66,8 +66,7 @@ pub(super) fn plan(context: &Context<'_>, service: &Service, slots: &[&Slot], pl
         last_done = last_done.max(since);
         let is_early = since.is_none_or(|since| seen_at <= later(since, config.monitor));
         let begun = status.started_at.filter(|at| *at <= context.now);
-        if is_early && has_failed(service, task, begun) && config.failure_action != FailureAction::Continue
-        {
+        if is_early && has_failed(service, task, begun) && config.failure_action != FailureAction::Continue {
             plan.actions.push(Action::Monitor { task: task.id, seen: Monitored::Failed });
             (rollout.failures, rollout.last_failed) = (rollout.failures + 1, Some(task.id));
         }
