@@ -12,6 +12,7 @@ pub use mesh_api as api;
 use mesh_base::report;
 pub use mesh_base::{access_rule, atomic_file, malloc, supervisor, tree};
 pub use mesh_cluster as cluster;
+pub use mesh_control as control;
 pub use mesh_datapath as datapath;
 pub use mesh_datapath::doctor;
 pub use mesh_dns as dns;

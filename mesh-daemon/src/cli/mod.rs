@@ -49,7 +49,7 @@ impl mesh_cli::Diagnostics for Command {
             }
             Self::Sysdump(args) => sysdump::run(|| Client::new(host), &args),
             Self::Import(command) => {
-                let check = |spec: &_| crate::api::check_service(spec).map_err(|error| error.to_string());
+                let check = |spec: &_| crate::control::services::check_alone(spec).map_err(|error| error.to_string());
                 import::run(host, command, import::Local { check, ask: crate::api::ask_host })
             }
             Self::Maps(args) => maps::run(args, host),

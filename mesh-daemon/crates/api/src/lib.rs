@@ -48,8 +48,7 @@ use crate::swarm::json_cache;
 
 pub use crate::audit::AuditLog;
 pub use crate::backend::*;
-pub use crate::http::error::runtime_error;
-pub use crate::http::error::{Code, Error};
+pub use crate::http::error::{Error, runtime_error};
 pub use crate::http::stdcopy::Output;
 pub use crate::http::version::{Version, VersionError};
 pub use crate::import::host::ask_host;
@@ -58,7 +57,6 @@ pub use crate::server::listener::{
     Listener, ServeError, check_unused, listen, listen_health, listen_metrics, listen_remote, serve,
 };
 pub use crate::server::tls::{Remote, RemoteError};
-pub use crate::swarm::services::check_alone as check_service;
 pub use mesh_api_types as types;
 
 pub use self::status::metrics;
@@ -220,7 +218,7 @@ impl ApiContext {
             LocalNodeState::Error => local.rpc_error(),
             LocalNodeState::Worker => Error::Worker,
             // The manager is still starting; the store follows shortly.
-            LocalNodeState::Manager => Error::NoLeader { missing: Vec::new() },
+            LocalNodeState::Manager => Error::no_leader(),
         })
     }
 
@@ -244,21 +242,15 @@ impl ApiContext {
 
     /// Runs an atomic transaction and waits until a quorum has committed it.
     async fn update<R>(&self, run: impl Fn(&mut Tx) -> Result<R, Error>) -> Result<R, Error> {
-        let rejection = Mutex::new(None);
-        let keep = |error| {
-            *rejection.lock() = Some(error);
-            mesh_store::Error::Refused(String::new())
-        };
-        let done = self.store()?.update(|tx| run(tx).map_err(keep)).await;
+        let done = mesh_control::commit(&self.store()?, None, run).await;
         if done.is_ok() {
             *self.no_leader_at.lock() = None;
         }
-        done.map_err(|error| {
-            let refused = rejection.lock().take();
-            match (error, refused) {
-                (mesh_store::Error::Refused(_), Some(refused)) => refused,
-                (error, _) => error.into(),
-            }
-        })
+        done
+    }
+
+    /// Runs a transaction that consists of one rule, as [`Self::update`] does.
+    async fn apply<R>(&self, rule: impl Fn(&mut Tx) -> Result<R, mesh_control::Error>) -> Result<R, Error> {
+        self.update(|tx| Ok(rule(tx)?)).await
     }
 }

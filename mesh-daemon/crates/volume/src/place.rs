@@ -89,7 +89,7 @@ pub fn need(registry: &Registry, slot: &Slot) -> Need {
         let has_tasks = claim.state == ClaimState::Bound && registry.tasks_at(slot, node.id).next().is_some();
         match claim.state {
             ClaimState::Chosen => Need::Nothing,
-            _ if !search.has_data(copy, claim) && !(has_tasks && registry.may_stay(slot, node.id)) => Need::All,
+            _ if !(search.has_data(copy, claim) || has_tasks && registry.may_stay(slot, node.id)) => Need::All,
             _ if has_tasks && slot.allows(node) || node.status.state != NodeState::Ready => Need::Nothing,
             _ => Need::Home(node.id),
         }

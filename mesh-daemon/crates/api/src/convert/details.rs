@@ -11,25 +11,13 @@ use mesh_model::service::Port;
 use mesh_model::task::Task;
 use mesh_runtime::docker::to_engine;
 use mesh_runtime::{Details, Status};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use super::{decode_original, encode_original};
-use crate::http::error::Error;
+use super::decode_original;
 use crate::{RuntimeFacts, types};
 
 /// Length of the id prefix that is the default hostname.
 const HOSTNAME: usize = 12;
-
-/// Encodes the parts of a create request whose spelling the model does not keep.
-pub(super) fn encode_request(request: &types::ContainerCreateRequest) -> Result<Option<Value>, Error> {
-    encode_original(&types::ContainerCreateRequest {
-        host_config: types::HostConfig { rest: Map::new(), ..request.host_config.clone() },
-        volumes: request.volumes.clone(),
-        stop_timeout: request.stop_timeout,
-        rest: request.rest.clone(),
-        ..types::ContainerCreateRequest::default()
-    })
-}
 
 /// The `Config` of a container.
 pub(crate) fn config(one: &Status, details: &Details, task: Option<&Task>) -> types::ContainerConfig {

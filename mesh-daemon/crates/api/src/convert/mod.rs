@@ -1,66 +1,7 @@
-//! Conversion between Docker's API types and the model. Incoming specs are validated; outgoing objects have Docker's format.
-//!
-//! Each model spec keeps the client's original JSON in its `docker` field. Responses are built from it, so fields that the
-//! model does not know survive a round trip.
+//! Conversion between Docker's API types and this node's containers and events. `mesh_control::convert` converts the objects of the
+//! swarm, and handlers get both from here.
 
-mod cluster;
-mod container;
 pub(super) mod details;
 pub(crate) mod event;
-pub(crate) mod name_generator;
-mod network;
-mod node;
-mod payload;
-mod service;
-mod spec;
-mod standalone;
-mod task;
 
-pub(super) use cluster::{Tokens, cluster, cluster_spec};
-pub(super) use network::{network, network_spec};
-pub(super) use node::{availability, availability_name, node, node_spec, node_state, reachability, role_name};
-pub(super) use payload::{config, payload_spec, secret};
-pub(super) use service::{service, update_state};
-pub(super) use spec::service_spec;
-pub(super) use standalone::{container_attachment, container_options, container_update, ignored_options, standalone};
-pub(super) use task::task;
-
-use std::time::Duration;
-
-use jiff::Timestamp;
-use mesh_model::meta::Version;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use serde_json::Value;
-
-use super::types;
-use crate::http::error::Error;
-
-/// Converts nanoseconds to a duration. `what` names the field in the error for a negative value.
-fn duration(what: &str, nanos: i64) -> Result<Duration, Error> {
-    u64::try_from(nanos).map(Duration::from_nanos).map_err(|_| Error::invalid(format!("{what} cannot be negative")))
-}
-
-/// Docker encodes durations as nanoseconds.
-fn nanos(duration: Duration) -> i64 {
-    i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
-}
-
-/// Formats a time as Docker does: RFC 3339 with up to nine fractional digits.
-pub(super) fn time(at: Timestamp) -> String {
-    at.to_string()
-}
-
-fn version(version: Version) -> types::Version {
-    types::Version { index: version.0, ..types::Version::default() }
-}
-
-/// Encodes the client's original spec for the `docker` field.
-fn encode_original(spec: &impl Serialize) -> Result<Option<Value>, Error> {
-    serde_json::to_value(spec).map(Some).map_err(|error| Error::internal(format!("failed to encode the spec: {error}")))
-}
-
-/// Decodes the client's original spec. Returns None if this version cannot parse it.
-fn decode_original<T: DeserializeOwned>(docker: Option<&Value>) -> Option<T> {
-    T::deserialize(docker?).ok()
-}
+pub(super) use mesh_control::convert::*;

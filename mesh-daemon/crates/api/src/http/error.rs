@@ -4,9 +4,9 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use mesh_base::report::chain;
+use mesh_control::{self as control, Code};
 use mesh_runtime::RuntimeError;
 use mesh_runtime::images::ImageError;
-use mesh_store::{self as store, Kind, ProposeError, Rejection};
 
 use super::version::VersionError;
 use crate::types::ErrorBody;
@@ -20,24 +20,9 @@ pub enum Error {
     /// The client's API version is not supported.
     #[error(transparent)]
     Version(#[from] VersionError),
-    /// An object that does not exist.
-    #[error("{what} {name} not found")]
-    NotFound {
-        /// The object type.
-        what: &'static str,
-        /// The name or id in the request.
-        name: String,
-    },
-    /// A prefix that several objects share.
-    #[error("{what} {name} is ambiguous ({matches} matches found)")]
-    Ambiguous {
-        /// The object type.
-        what: &'static str,
-        /// The name or id in the request.
-        name: String,
-        /// The number of matching objects.
-        matches: usize,
-    },
+    /// A rule or the store has refused the request.
+    #[error(transparent)]
+    Control(#[from] control::Error),
     /// A container that this node does not have.
     #[error("No such container: {0}")]
     NoContainer(String),
@@ -64,23 +49,6 @@ pub enum Error {
     /// The node cannot participate in the swarm, for a reason that may be temporary.
     #[error("This node cannot participate in its swarm for now: {0}. It resumes automatically once that is resolved.")]
     Waiting(String),
-    /// The Raft cluster has no leader.
-    #[error(
-        "rpc error: code = Unknown desc = The swarm does not have a leader. It's possible that too few managers are online. Make sure more than half of the managers are online.{}",
-        unreachable_managers(.missing)
-    )]
-    NoLeader {
-        /// Names of the unreachable managers.
-        missing: Vec<String>,
-    },
-    /// An error that SwarmKit returns as a gRPC status.
-    #[error("rpc error: code = {} desc = {desc}", .code.name())]
-    Rpc {
-        /// The gRPC status code.
-        code: Code,
-        /// The error message.
-        desc: String,
-    },
     /// An error that dockerd itself returns.
     #[error("{message}")]
     Refused {
@@ -91,62 +59,15 @@ pub enum Error {
     },
 }
 
-fn unreachable_managers(names: &[String]) -> String {
-    if names.is_empty() {
-        return String::new();
-    }
-    // The previous leader may have the entry in its log.
-    format!(" Unreachable managers: {}. The request may still take effect once they are back.", names.join(", "))
-}
-
-/// The gRPC status codes that SwarmKit uses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Code {
-    /// Any other error, including an update out of sequence.
-    Unknown,
-    /// The request is invalid regardless of the cluster state.
-    InvalidArgument,
-    /// The cluster state does not allow the request.
-    FailedPrecondition,
-    /// A name is taken.
-    AlreadyExists,
-    /// Swarm mode does not support the operation.
-    Unimplemented,
-    /// The request exceeds a limit of this daemon.
-    ResourceExhausted,
-}
-
-impl Code {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Unknown => "Unknown",
-            Self::InvalidArgument => "InvalidArgument",
-            Self::FailedPrecondition => "FailedPrecondition",
-            Self::AlreadyExists => "AlreadyExists",
-            Self::Unimplemented => "Unimplemented",
-            Self::ResourceExhausted => "ResourceExhausted",
-        }
-    }
-
-    fn status(self) -> StatusCode {
-        match self {
-            Self::Unknown | Self::ResourceExhausted => StatusCode::INTERNAL_SERVER_ERROR,
-            Self::InvalidArgument | Self::FailedPrecondition => StatusCode::BAD_REQUEST,
-            Self::AlreadyExists => StatusCode::CONFLICT,
-            Self::Unimplemented => StatusCode::NOT_IMPLEMENTED,
-        }
-    }
-}
-
 impl Error {
     /// An `InvalidArgument` error in SwarmKit's format.
     pub fn invalid(desc: impl Into<String>) -> Self {
-        Self::Rpc { code: Code::InvalidArgument, desc: desc.into() }
+        control::Error::invalid(desc).into()
     }
 
     /// A `FailedPrecondition` error in SwarmKit's format.
     pub fn precondition(desc: impl Into<String>) -> Self {
-        Self::Rpc { code: Code::FailedPrecondition, desc: desc.into() }
+        control::Error::precondition(desc).into()
     }
 
     /// A 400 Bad Request error.
@@ -166,19 +87,23 @@ impl Error {
 
     /// An object that does not exist.
     pub fn not_found(what: &'static str, name: impl Into<String>) -> Self {
-        Self::NotFound { what, name: name.into() }
+        control::Error::not_found(what, name).into()
+    }
+
+    /// This manager reaches no leader, and does not know which managers are missing.
+    pub(crate) fn no_leader() -> Self {
+        control::Error::NoLeader { missing: Vec::new() }.into()
     }
 
     /// The HTTP status code.
     pub fn status(&self) -> StatusCode {
         match self {
-            Self::NoPage | Self::NotFound { .. } | Self::NoContainer(_) => StatusCode::NOT_FOUND,
-            Self::Version(_) | Self::Ambiguous { .. } => StatusCode::BAD_REQUEST,
+            Self::NoPage | Self::NoContainer(_) => StatusCode::NOT_FOUND,
+            Self::Version(_) => StatusCode::BAD_REQUEST,
             Self::NotInSwarm | Self::Worker | Self::Locked | Self::Broken(_) | Self::Waiting(_) => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
-            Self::NoLeader { .. } => StatusCode::INTERNAL_SERVER_ERROR,
-            Self::Rpc { code, .. } => code.status(),
+            Self::Control(error) => status_of_rule(error),
             Self::Refused { status, .. } => *status,
         }
     }
@@ -245,38 +170,25 @@ fn status_of_image(error: &ImageError) -> StatusCode {
     }
 }
 
-impl From<store::Error> for Error {
-    fn from(error: store::Error) -> Self {
-        let rpc = |code, desc: String| Self::Rpc { code, desc };
-        match error {
-            store::Error::NotFound { kind, id } => Self::not_found(kind.as_str(), id),
-            store::Error::OutOfSequence | store::Error::Rejected(Rejection::OutOfSequence { .. }) => {
-                rpc(Code::Unknown, "update out of sequence".to_owned())
-            }
-            // SwarmKit has a separate message for service names.
-            store::Error::Rejected(Rejection::NameTaken { kind: Kind::Service, name }) => rpc(
-                Code::AlreadyExists,
-                format!("name conflicts with an existing object: service {name} already exists"),
-            ),
-            store::Error::Rejected(Rejection::NameTaken { kind: Kind::Network, name }) => Self::Refused {
-                status: StatusCode::CONFLICT,
-                message: format!("network with name {name} already exists"),
-            },
-            store::Error::Rejected(rejection @ (Rejection::NameTaken { .. } | Rejection::Exists { .. })) => {
-                rpc(Code::AlreadyExists, rejection.to_string())
-            }
-            store::Error::Rejected(rejection @ (Rejection::TaskWentBack { .. } | Rejection::TermEnded { .. })) => {
-                rpc(Code::FailedPrecondition, rejection.to_string())
-            }
-            store::Error::Propose(ProposeError::NoQuorum { missing, .. }) => Self::NoLeader { missing },
-            store::Error::Propose(ProposeError::Late { .. }) => Self::NoLeader { missing: Vec::new() },
-            store::Error::TooManyChanges | store::Error::TooManyBytes { .. } => {
-                rpc(Code::ResourceExhausted, error.to_string())
-            }
-            store::Error::Encode { .. }
-            | store::Error::Convert { .. }
-            | store::Error::Refused(_)
-            | store::Error::Propose(_) => rpc(Code::Unknown, error.to_string()),
+fn status_of_rule(error: &control::Error) -> StatusCode {
+    match error {
+        control::Error::NotFound { .. } => StatusCode::NOT_FOUND,
+        control::Error::Ambiguous { .. }
+        | control::Error::Bad(_)
+        | control::Error::TermEnded { .. }
+        | control::Error::Rpc { code: Code::InvalidArgument | Code::FailedPrecondition, .. } => StatusCode::BAD_REQUEST,
+        control::Error::Conflict(_) | control::Error::Rpc { code: Code::AlreadyExists, .. } => StatusCode::CONFLICT,
+        control::Error::Rpc { code: Code::Unimplemented, .. } => StatusCode::NOT_IMPLEMENTED,
+        control::Error::NoLeader { .. }
+        | control::Error::Encoding(_)
+        | control::Error::Rpc { code: Code::Unknown | Code::ResourceExhausted, .. } => {
+            StatusCode::INTERNAL_SERVER_ERROR
         }
+    }
+}
+
+impl From<mesh_store::Error> for Error {
+    fn from(error: mesh_store::Error) -> Self {
+        Self::Control(error.into())
     }
 }

@@ -3,7 +3,6 @@
 pub(crate) mod body;
 pub(crate) mod error;
 pub(crate) mod filters;
-pub(crate) mod find_object;
 pub(crate) mod proxy;
 pub(crate) mod query;
 pub(crate) mod raw_query;

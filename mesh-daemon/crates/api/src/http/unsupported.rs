@@ -10,9 +10,6 @@ use mesh_runtime::ENGINE_HINT;
 
 use super::error::Error;
 
-/// The advice for a container option. Mesh creates the containers of swarm networks itself, even with an engine.
-pub(crate) const OPTION_HINT: &str = "that needs a node with `--runtime docker` and a container outside swarm networks";
-
 /// How long an upload is read before it is refused.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 

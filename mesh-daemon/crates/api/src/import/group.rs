@@ -6,6 +6,10 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mesh_control::import::undo;
+use mesh_control::services::previous_spec::Origin;
+use mesh_control::services::put::Put;
+use mesh_control::{revisions, services};
 use mesh_deployment::condition;
 use mesh_deployment::planner::{Live, SUCCEEDED, Trial};
 use mesh_deployment::spec::is_job;
@@ -17,11 +21,7 @@ use mesh_volume::Survey;
 use tokio::time::Instant;
 
 use super::docker::{Docker, MAX_IN_FLIGHT};
-use super::undo;
 use crate::http::error::Error;
-use crate::swarm::previous_spec::Origin;
-use crate::swarm::services::put::Put;
-use crate::swarm::{revisions, services};
 use crate::types::{self, HostStep, ImportService};
 use crate::{ApiContext, convert};
 
@@ -94,7 +94,7 @@ impl<'a> Work<'a> {
         if self.plan.is_last {
             let mut planned = BTreeSet::new();
             for group in view.import_groups().iter() {
-                planned.extend(super::plan_of(group)?.services.into_iter().map(|it| it.spec.name));
+                planned.extend(mesh_control::import::plan_of(group)?.services.into_iter().map(|it| it.spec.name));
             }
             let mut others = all.iter().filter(|it| !it.spec.labels.contains_key(types::IMPORT_HELPER_LABEL));
             if let Some(new) = others.find(|it| !planned.contains(&it.spec.name)) {
@@ -262,13 +262,13 @@ impl<'a> Work<'a> {
             docker.on_all(&HostStep::ImagesBack(self.images())).await?;
         }
         for some in left.chunks(MAX_WRITES) {
-            self.api.update(|tx| some.iter().try_for_each(|it| services::take_out(tx, it))).await?;
+            self.api.apply(|tx| some.iter().try_for_each(|it| services::remove(tx, it))).await?;
         }
         if runs || !left.is_empty() {
             return Ok(Next::Stay);
         }
         for stack in stacks {
-            self.api.update(|tx| revisions::forget(tx, stack)).await?;
+            self.api.apply(|tx| revisions::forget(tx, stack)).await?;
         }
         Ok(Next::Enter(Phase::Returning))
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use mesh_control::import::{change, is_paused, of, plan_of, turns};
 use mesh_model::id::ImportGroupId;
 use mesh_model::import::{Goal, Import, ImportGroup, Phase};
 use mesh_model::service::Service;
@@ -13,7 +14,6 @@ use tokio::time::sleep;
 
 use super::docker::Docker;
 use super::group::{Next, Work};
-use super::{change, is_paused, of, plan_of, turns};
 use crate::http::error::Error;
 use crate::{ApiContext, types};
 
@@ -119,7 +119,7 @@ async fn advance(api: &ApiContext, store: &Store) -> Result<(), Error> {
     }
     let finished = finish(api, &view, import).await;
     if let Some(waits) = finished.as_ref().err().map(ToString::to_string).filter(|it| *it != import.waits) {
-        api.update(|tx| change(tx, |it| it.iter_mut().for_each(|it| it.waits.clone_from(&waits)))).await?;
+        api.apply(|tx| change(tx, |it| it.iter_mut().for_each(|it| it.waits.clone_from(&waits)))).await?;
     }
     finished
 }
@@ -138,5 +138,5 @@ async fn finish(api: &ApiContext, view: &Tables, import: &Import) -> Result<(), 
     for group in view.import_groups().iter() {
         api.update(|tx| Ok(tx.remove::<ImportGroup>(group.id)?)).await?;
     }
-    api.update(|tx| change(tx, |it| *it = None)).await
+    api.apply(|tx| change(tx, |it| *it = None)).await
 }

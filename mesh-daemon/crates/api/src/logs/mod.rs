@@ -12,6 +12,7 @@ use axum::response::Response;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use jiff::Timestamp;
+use mesh_control::find;
 use mesh_model::id::{ServiceId, TaskId};
 use mesh_model::service::Service;
 use mesh_model::state::TaskState;
@@ -21,9 +22,9 @@ use mesh_store::{AnyObject, Event, Key, View, Watch, WatchEvent};
 use self::merge::{Merge, Source};
 use crate::http::error::Error;
 use crate::http::query::Params;
+use crate::http::stdcopy as framing;
 use crate::http::time::instant;
 use crate::http::version::Version;
-use crate::http::{find_object, stdcopy as framing};
 use crate::{ApiContext, LogLine, LogOptions};
 
 type Api = State<Arc<ApiContext>>;
@@ -39,7 +40,7 @@ pub(super) async fn of_service(
 ) -> Result<Response, Error> {
     let request = LogRequest::of(&params, api.node.now())?;
     let view = api.view().await?;
-    let service = find_object::find::<Service>(&view, &name)?;
+    let service = find::<Service>(&view, &name)?;
     let (view, watch) = api.store()?.watch();
     let mut tasks: Vec<_> = view.tasks().by_key(Key::Service(service.id)).cloned().collect();
     tasks.retain(|task| may_have_logs(task));
@@ -70,7 +71,7 @@ pub(super) async fn of_task(
 ) -> Result<Response, Error> {
     let request = LogRequest::of(&params, api.node.now())?;
     let view = api.view().await?;
-    let task = find_object::find::<Task>(&view, &name)?;
+    let task = find::<Task>(&view, &name)?;
     let lines = request.lines(&api, &task).filter_map(std::future::ready).boxed();
     Ok(request.answer(lines, version, task.spec.container.tty))
 }

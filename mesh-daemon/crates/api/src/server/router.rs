@@ -19,8 +19,8 @@ use crate::local::remote_containers::{self, ProxyTarget};
 use crate::local::{containers, engine, images, volumes};
 use crate::status::{auth, doctor, events, explain, flows, metrics, system, usage};
 use crate::swarm::{
-    access_rules, backup, deployments, firewall, floating, membership, networks, node_volumes, nodes, pushed_images,
-    revisions, secrets_configs, services, tasks, volume_moves, volume_survey,
+    backup, deployments, firewall, floating, membership, networks, node_volumes, nodes, pushed_images, revisions,
+    secrets_configs, services, tasks, volume_moves, volume_survey,
 };
 use crate::{Api, ApiContext, LocalNodeState, audit, import, logs};
 
@@ -72,7 +72,7 @@ fn swarm_routes() -> Router<Arc<ApiContext>> {
         .route("/networks/{id}", get(networks::inspect).delete(networks::remove))
         .route("/networks/{id}/connect", post(containers::connect))
         .route("/networks/{id}/disconnect", post(containers::disconnect))
-        .route("/mesh/networks/{id}/labels", post(access_rules::relabel_network))
+        .route("/mesh/networks/{id}/labels", post(networks::labels::change))
         .route("/mesh/format", get(membership::format))
         .route("/mesh/validate/service", post(services::dry_run))
         .route("/mesh/validate/stack", post(services::plan::dry_run))

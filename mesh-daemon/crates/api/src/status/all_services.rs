@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_base::finding::{Finding, Level};
+use mesh_control::access_rules;
 use mesh_store::Key;
 
 use super::cut_off::Parties;
@@ -13,7 +14,6 @@ use super::service_findings::{CHECK, Examined, MAX_LISTED, capped, inspect, node
 use super::{flows, wrong_addresses};
 use crate::ApiContext;
 use crate::http::stale::is_stale;
-use crate::swarm::access_rules;
 use crate::types::Flow;
 
 /// The findings of all services; none on a worker.

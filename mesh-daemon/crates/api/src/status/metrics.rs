@@ -439,7 +439,7 @@ fn swarm(api: &ApiContext, view: &View) -> Swarm {
         }
         *swarm.nodes.entry(convert::node_state(node.status.state)).or_default() += 1;
     }
-    swarm.deployments = crate::swarm::deployments::latest(view).map(|it| [label(&it.stack), word(it.state)]).collect();
+    swarm.deployments = mesh_control::deployments::latest(view).map(|it| [label(&it.stack), word(it.state)]).collect();
     for service in view.services().iter() {
         let found = if is_stale() { condition::unknown() } else { condition::of(view, service, api.node.now()) };
         swarm.conditions.push([service.spec.annotations.name.clone(), word(found.state), word(found.reason)]);

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use mesh_base::access_rule::{AccessRule, CONTAINER_PREFIX};
+use mesh_control::{Error, find};
 use mesh_model::host_names::host_names;
 use mesh_model::id::{NetworkId, ServiceId};
 use mesh_model::meta::Annotations;
@@ -14,9 +15,6 @@ use mesh_model::service::{EndpointMode, Port, STACK_LABEL, Service, ServiceSpec}
 use mesh_model::state::TaskState;
 use mesh_model::task::{Task, TaskSpec};
 use mesh_store::{Key, Tables, template};
-
-use crate::http::error::Error;
-use crate::http::find_object::find;
 
 #[derive(Clone)]
 pub(super) struct Party {

@@ -110,7 +110,7 @@ fn data_path_port(port: u32) -> Result<u16, Error> {
 }
 
 fn availability(word: &str) -> Result<Availability, Error> {
-    if word.is_empty() { Ok(Availability::Active) } else { convert::availability(word) }
+    if word.is_empty() { Ok(Availability::Active) } else { Ok(convert::availability(word)?) }
 }
 
 /// Accepts an IP address, the name of a local interface, or an empty string.

@@ -1,17 +1,14 @@
 //! The objects of the swarm, and this node's membership in it.
 
-pub(crate) mod access_rules;
 pub(crate) mod backup;
 pub(crate) mod deployments;
 pub(crate) mod firewall;
 pub(crate) mod floating;
-pub(crate) mod ignored;
 pub(crate) mod json_cache;
 pub(crate) mod membership;
 pub(crate) mod networks;
 pub(crate) mod node_volumes;
 pub(crate) mod nodes;
-pub(crate) mod previous_spec;
 pub(crate) mod problems;
 pub(crate) mod pushed_images;
 pub(crate) mod revisions;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use axum::body::{Body, Bytes};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use mesh_control::find;
 use mesh_model::cluster::Cluster;
 use mesh_model::id::NodeId;
 use mesh_model::node::{Availability, Node, NodeState, Reachability, Role};
@@ -13,9 +14,9 @@ use mesh_store::{self as store, Tx};
 
 use super::json_cache::Json;
 use crate::backend::DrainRequest;
+use crate::http::body;
 use crate::http::error::Error;
 use crate::http::query::Params;
-use crate::http::{body, find_object};
 use crate::{ApiContext, LocalNodeState, convert, types};
 
 type Api = State<Arc<ApiContext>>;
@@ -58,7 +59,7 @@ pub(crate) async fn list(State(api): Api, params: Params) -> Result<Json, Error>
 
 pub(crate) async fn inspect(State(api): Api, Path(name): Path<String>) -> Result<Json, Error> {
     let view = api.view().await?;
-    Ok(Json::of(to_json(&api, &find_object::find::<Node>(&view, &name)?)?))
+    Ok(Json::of(to_json(&api, &find::<Node>(&view, &name)?)?))
 }
 
 /// Drains this node until its daemon restarts. Returns the tasks that remain after `timeout` seconds.
@@ -125,12 +126,12 @@ pub(crate) async fn update(
     let spec = convert::node_spec(&spec)?;
     let is_manager = spec.role == Role::Manager;
     let view = api.view().await?;
-    let known = find_object::find::<Node>(&view, &name)?;
+    let known = find::<Node>(&view, &name)?;
     if known.spec.role == Role::Manager && spec.role == Role::Worker {
         api.membership.check_demotion(known.id).await?;
     }
     api.update(|tx| {
-        let mut node = Node::clone(&*find_object::find::<Node>(tx, &name)?);
+        let mut node = Node::clone(&*find::<Node>(tx, &name)?);
         // Status updates raise the version all the time, so any version that had the current spec is accepted.
         if version <= node.former_spec || version > node.meta.version {
             return Err(store::Error::OutOfSequence.into());
@@ -177,7 +178,7 @@ pub(crate) async fn remove(State(api): Api, Path(name): Path<String>, params: Pa
     let force = params.flag("force");
     let now = api.node.now();
     api.update(|tx| {
-        let node = find_object::find::<Node>(tx, &name)?;
+        let node = find::<Node>(tx, &name)?;
         let id = node.id;
         // A manager that never became a voter needs no demotion.
         if (node.spec.role == Role::Manager || node.role == Role::Manager) && api.node.has_vote(id) {

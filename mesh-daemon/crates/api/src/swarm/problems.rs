@@ -1,11 +1,8 @@
 //! Node problems, as a manager reports them in warnings and metrics.
 
-use std::sync::Arc;
-
-use mesh_model::listener;
+use mesh_control::services::shadowed;
 use mesh_model::node::Node;
 use mesh_model::problem::Problem;
-use mesh_model::service::Service;
 use mesh_store::Tables;
 
 use crate::ApiContext;
@@ -34,12 +31,6 @@ pub(crate) fn warnings(api: &ApiContext, view: &Tables) -> Vec<String> {
     let more = all.len().checked_sub(MAX_LINES).filter(|more| *more > 0);
     let more = more.map(|more| format!("WARNING: and {more} more: see `meshctl doctor`"));
     lines.take(MAX_LINES).chain(more).chain(shadowed(view.services().iter(), view)).collect()
-}
-
-/// Warns of published ports that shadow a listener on a host.
-pub(crate) fn shadowed<'a>(services: impl Iterator<Item = &'a Arc<Service>>, view: &'a Tables) -> Vec<String> {
-    let lines = listener::shadowed(services.map(|service| &service.spec), view.nodes().iter().map(AsRef::as_ref));
-    lines.into_iter().map(|line| format!("WARNING: {line}")).collect()
 }
 
 /// Falls back to the id: a node that has never connected has no name.

@@ -6,29 +6,17 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use mesh_deployment::planner::{FAILED, FOUND, SUBMITTED, SUCCEEDED, UNFINISHED};
+use mesh_control::deployments;
+use mesh_control::revisions::{append, conclude, find, forget, summary};
+use mesh_deployment::planner::FOUND;
 use mesh_model::id::RevisionId;
-use mesh_model::meta::Meta;
-use mesh_model::pushed_image::pinned_digest;
-use mesh_model::revision::{MAX_SPECS_BYTES, Outcome, Revision};
-use mesh_store::retention::{revisions_of, surplus_revisions};
-use mesh_store::{Tables, Tx};
+use mesh_store::retention::revisions_of;
 
-use super::deployments::stored;
 use crate::http::body;
 use crate::http::error::Error;
 use crate::{ApiContext, types};
 
 type Api = State<Arc<ApiContext>>;
-
-const OUTCOMES: [(Outcome, &str); 4] = [
-    (Outcome::Unfinished, UNFINISHED),
-    (Outcome::Submitted, SUBMITTED),
-    (Outcome::Succeeded, SUCCEEDED),
-    (Outcome::Failed, FAILED),
-];
-/// A longer description is cut.
-const MAX_DESCRIPTION_BYTES: usize = 256;
 
 pub(crate) async fn list(State(api): Api, Path(stack): Path<String>) -> Result<Json<Vec<types::Revision>>, Error> {
     Ok(Json(revisions_of(&*api.view().await?, &stack).into_iter().map(summary).collect()))
@@ -51,46 +39,13 @@ pub(crate) async fn create(
 ) -> Result<Json<types::Revision>, Error> {
     let sent: types::Revision = body::parse(&body::read(body).await?)?;
     let id = RevisionId::from_u128(api.node.random());
-    let created = api.update(|tx| {
+    let created = api.apply(|tx| {
         if sent.description != FOUND {
-            stored::supersede(tx, &stack)?;
+            deployments::supersede(tx, &stack)?;
         }
         append(tx, id, &stack, &sent)
     });
     Ok(Json(created.await?))
-}
-
-/// Appends a revision, and drops the oldest.
-pub(crate) fn append(
-    tx: &mut Tx,
-    id: RevisionId,
-    stack: &str,
-    sent: &types::Revision,
-) -> Result<types::Revision, Error> {
-    let number = revisions_of(tx, stack).last().map_or(1, |last| last.number + 1);
-    let specs = serde_json::to_string(&sent.services).map_err(|error| Error::internal(error.to_string()))?;
-    if specs.len() > MAX_SPECS_BYTES {
-        return Err(Error::bad(format!("the specs have {} bytes, and the limit is {MAX_SPECS_BYTES}", specs.len())));
-    }
-    let containers = || sent.services.iter().filter_map(|spec| spec.task_template.container_spec.as_ref());
-    let secrets = containers().flat_map(|it| &it.secrets).map(|secret| secret.secret_id.clone());
-    let configs = containers().flat_map(|it| &it.configs).map(|config| config.config_id.clone());
-    let revision = Revision {
-        id,
-        meta: Meta::default(),
-        name: format!("{stack}@{number}"),
-        stack: stack.to_owned(),
-        number,
-        description: sent.description[..sent.description.floor_char_boundary(MAX_DESCRIPTION_BYTES)].to_owned(),
-        outcome: outcome(&sent.outcome)?,
-        specs,
-        images: containers().filter_map(|it| pinned_digest(&it.image)).map(str::to_owned).collect(),
-        payloads: secrets.chain(configs).collect(),
-    };
-    let created = summary(&revision);
-    tx.create(revision)?;
-    surplus_revisions(tx, stack).into_iter().try_for_each(|id| tx.remove::<Revision>(id))?;
-    Ok(created)
 }
 
 /// Sets the outcome.
@@ -100,44 +55,12 @@ pub(crate) async fn finish(
     body: Body,
 ) -> Result<StatusCode, Error> {
     let sent: types::Revision = body::parse(&body::read(body).await?)?;
-    api.update(|tx| conclude(tx, &stack, number, &sent.outcome)).await?;
+    api.apply(|tx| conclude(tx, &stack, number, &sent.outcome)).await?;
     Ok(StatusCode::NO_CONTENT)
-}
-
-pub(super) fn conclude(tx: &mut Tx, stack: &str, number: u64, word: &str) -> Result<(), Error> {
-    let (outcome, id) = (outcome(word)?, find(tx, stack, number)?.id);
-    Ok(tx.modify::<Revision>(id, |revision| revision.outcome = outcome)?)
 }
 
 /// The stack is being removed, so its deployments go too.
 pub(crate) async fn remove_all(State(api): Api, Path(stack): Path<String>) -> Result<StatusCode, Error> {
-    api.update(|tx| forget(tx, &stack)).await?;
+    api.apply(|tx| forget(tx, &stack)).await?;
     Ok(StatusCode::NO_CONTENT)
-}
-
-pub(crate) fn forget(tx: &mut Tx, stack: &str) -> Result<(), Error> {
-    stored::of_stack(tx, stack).iter().try_for_each(|it| stored::remove(tx, it))?;
-    let ids: Vec<_> = revisions_of(tx, stack).iter().map(|revision| revision.id).collect();
-    Ok(ids.into_iter().try_for_each(|id| tx.remove::<Revision>(id))?)
-}
-
-fn find<'a>(view: &'a Tables, stack: &str, number: u64) -> Result<&'a Revision, Error> {
-    let found = view.revisions().named(&format!("{stack}@{number}")).map(AsRef::as_ref);
-    found.ok_or_else(|| Error::not_found("revision", format!("{number} of stack {stack}")))
-}
-
-fn outcome(word: &str) -> Result<Outcome, Error> {
-    let found = OUTCOMES.into_iter().find(|(_, name)| *name == word).map(|(outcome, _)| outcome);
-    found.ok_or_else(|| Error::bad(format!("invalid outcome \"{word}\"")))
-}
-
-fn summary(revision: &Revision) -> types::Revision {
-    types::Revision {
-        number: revision.number,
-        created_at: revision.meta.created_at.to_string(),
-        description: revision.description.clone(),
-        outcome: OUTCOMES.into_iter().filter(|(it, _)| *it == revision.outcome).map(|(_, name)| name).collect(),
-        payloads: revision.payloads.iter().cloned().collect(),
-        ..types::Revision::default()
-    }
 }

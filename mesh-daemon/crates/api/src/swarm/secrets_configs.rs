@@ -6,6 +6,8 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use mesh_control::find;
+use mesh_control::services::previous_spec;
 use mesh_model::id::{ConfigId, SecretId};
 use mesh_model::meta::Annotations;
 use mesh_model::payload::{CONFIG_BYTES, Config, PayloadSpec, SECRET_BYTES, Secret};
@@ -14,10 +16,9 @@ use mesh_model::revision::STACK_LABEL;
 use mesh_model::service::{Service, ServiceSpec};
 use mesh_store::{Key, Tables};
 
-use super::previous_spec;
+use crate::http::body;
 use crate::http::error::Error;
 use crate::http::query::Params;
-use crate::http::{body, find_object};
 use crate::{ApiContext, convert, types};
 
 type Api = State<Arc<ApiContext>>;
@@ -53,12 +54,12 @@ pub(crate) async fn configs(State(api): Api, params: Params) -> Result<Json<Vec<
 
 pub(crate) async fn secret(State(api): Api, Path(name): Path<String>) -> Result<Json<types::Payload>, Error> {
     let view = api.view().await?;
-    Ok(Json(convert::secret(&*find_object::find::<Secret>(&view, &name)?)))
+    Ok(Json(convert::secret(&*find::<Secret>(&view, &name)?)))
 }
 
 pub(crate) async fn config(State(api): Api, Path(name): Path<String>) -> Result<Json<types::Payload>, Error> {
     let view = api.view().await?;
-    Ok(Json(convert::config(&*find_object::find::<Config>(&view, &name)?)))
+    Ok(Json(convert::config(&*find::<Config>(&view, &name)?)))
 }
 
 pub(crate) async fn create_secret(State(api): Api, body: Body) -> Result<(StatusCode, Json<types::Created>), Error> {
@@ -191,7 +192,7 @@ pub(crate) async fn update_secret(
     let version = params.version("secret")?;
     let spec = convert::payload_spec(&spec)?;
     api.update(|tx| {
-        let mut secret = Secret::clone(&*find_object::find::<Secret>(tx, &name)?);
+        let mut secret = Secret::clone(&*find::<Secret>(tx, &name)?);
         tx.expect_version::<Secret>(secret.id, version)?;
         let spec = only_labels_change(&secret.spec, &spec)?;
         // Redeploying a stack sends the unchanged spec again.
@@ -215,7 +216,7 @@ pub(crate) async fn update_config(
     let version = params.version("config")?;
     let spec = convert::payload_spec(&spec)?;
     api.update(|tx| {
-        let mut config = Config::clone(&*find_object::find::<Config>(tx, &name)?);
+        let mut config = Config::clone(&*find::<Config>(tx, &name)?);
         tx.expect_version::<Config>(config.id, version)?;
         config.spec = only_labels_change(&config.spec, &spec)?;
         Ok(tx.update(config)?)
@@ -235,7 +236,7 @@ fn only_labels_change(before: &PayloadSpec, after: &PayloadSpec) -> Result<Paylo
 
 pub(crate) async fn remove_secret(State(api): Api, Path(name): Path<String>) -> Result<StatusCode, Error> {
     api.update(|tx| {
-        let secret = find_object::find::<Secret>(tx, &name)?;
+        let secret = find::<Secret>(tx, &name)?;
         check_unused(tx, "secret", &secret.spec, Key::Secret(secret.id))?;
         let uses = |spec: &ServiceSpec| spec.task.container.secrets.iter().any(|it| it.secret_id == secret.id);
         previous_spec::check_unneeded(tx, "secret", &secret.spec.annotations.name, uses)?;
@@ -247,7 +248,7 @@ pub(crate) async fn remove_secret(State(api): Api, Path(name): Path<String>) -> 
 
 pub(crate) async fn remove_config(State(api): Api, Path(name): Path<String>) -> Result<StatusCode, Error> {
     api.update(|tx| {
-        let config = find_object::find::<Config>(tx, &name)?;
+        let config = find::<Config>(tx, &name)?;
         check_unused(tx, "config", &config.spec, Key::Config(config.id))?;
         let uses = |spec: &ServiceSpec| spec.task.container.configs.iter().any(|it| it.config_id == config.id);
         previous_spec::check_unneeded(tx, "config", &config.spec.annotations.name, uses)?;

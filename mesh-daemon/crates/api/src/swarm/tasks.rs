@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::extract::{Path, State};
+use mesh_control::find;
 use mesh_model::node::Node;
 use mesh_model::service::Service;
 use mesh_model::state::TaskState;
@@ -14,7 +15,6 @@ use super::json_cache::Json;
 use crate::ApiContext;
 use crate::http::error::Error;
 use crate::http::filters::Filters;
-use crate::http::find_object;
 use crate::http::query::Params;
 
 type Api = State<Arc<ApiContext>>;
@@ -32,9 +32,9 @@ pub(crate) async fn list(State(api): Api, params: Params) -> Result<Json, Error>
     let up_to_date = filters.truth("_up-to-date")?;
     let view = api.view().await?;
     // Resolve services and nodes by name or id; an unknown value matches nothing.
-    let services = filters.values("service").iter().filter_map(|name| find_object::find::<Service>(&view, name).ok());
+    let services = filters.values("service").iter().filter_map(|name| find::<Service>(&view, name).ok());
     let services: BTreeSet<_> = services.map(|service| service.id).collect();
-    let nodes: Vec<_> = filters.values("node").iter().map(|name| find_object::find::<Node>(&view, name).ok()).collect();
+    let nodes: Vec<_> = filters.values("node").iter().map(|name| find::<Node>(&view, name).ok()).collect();
     let fits = |task: &Task| {
         // "attachment" is Docker's runtime name for standalone containers. They are listed only on request.
         let runtime = if task.service_id.is_some() { "container" } else { "attachment" };
@@ -58,7 +58,7 @@ pub(crate) async fn list(State(api): Api, params: Params) -> Result<Json, Error>
 
 pub(crate) async fn inspect(State(api): Api, Path(name): Path<String>) -> Result<Json, Error> {
     let view = api.view().await?;
-    Ok(Json::of(api.json_cache.task(&view, &find_object::find::<Task>(&view, &name)?)?))
+    Ok(Json::of(api.json_cache.task(&view, &find::<Task>(&view, &name)?)?))
 }
 
 /// Label filters also match the service's labels or, once the service is removed, the task's copy of them.

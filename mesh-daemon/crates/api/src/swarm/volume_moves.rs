@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use mesh_control::find;
 use mesh_model::id::{NodeId, VolumeMoveId};
 use mesh_model::node::Node;
 use mesh_model::service::Service;
@@ -16,7 +17,6 @@ use mesh_volume::{Change, Question, Registry, Slot};
 
 use super::volume_survey::survey;
 use crate::http::error::Error;
-use crate::http::find_object::find;
 use crate::http::query::Params;
 use crate::http::stale;
 use crate::{ApiContext, types};
@@ -97,9 +97,7 @@ pub(crate) async fn list(State(api): Api) -> Result<Json<Vec<types::VolumeMove>>
 pub(crate) async fn inspect(State(api): Api, Path(id): Path<VolumeMoveId>) -> Result<Json<types::VolumeMove>, Error> {
     let view = api.view().await?;
     match view.volume_moves().get(id) {
-        found if stale::is_stale() && found.is_none_or(|it| !it.phase.is_final()) => {
-            Err(Error::NoLeader { missing: Vec::new() })
-        }
+        found if stale::is_stale() && found.is_none_or(|it| !it.phase.is_final()) => Err(Error::no_leader()),
         found => found.map(|it| Json(to_json(&view, it))).ok_or_else(|| Error::not_found("move", id.to_string())),
     }
 }

@@ -8,13 +8,12 @@ use axum::Json;
 use axum::extract::State;
 use futures_util::{StreamExt as _, stream};
 use mesh_base::finding::Finding;
-use mesh_model::home::Policy;
+use mesh_control::services::sought_volumes;
 use mesh_model::id::{NodeId, ServiceId};
 use mesh_model::service::Service;
 use mesh_model::volume::FoundCopy;
 use mesh_runtime::volume_marks;
-use mesh_store::Tables;
-use mesh_volume::{Question, Registry, Survey, absent_hosts, unplaced_slots};
+use mesh_volume::{Question, Registry, Survey, absent_hosts};
 use tokio::time::{Instant, timeout_at};
 
 use super::node_volumes::{COPIES_PATH, MAX_IN_FLIGHT, ask};
@@ -68,12 +67,6 @@ fn before_template(name: &str) -> String {
     name.chars().take_while(|it| it.is_ascii_alphanumeric() || "_.-".contains(*it)).collect()
 }
 
-/// The sources of a spec's named volumes.
-pub(crate) fn named_volumes(spec: &types::ServiceSpec) -> impl Iterator<Item = &String> {
-    let mounts = spec.task_template.container_spec.iter().flat_map(|container| &container.mounts);
-    mounts.filter(|mount| mount.effective_kind() == "volume" && !mount.source.is_empty()).map(|mount| &mount.source)
-}
-
 /// The survey that a new spec is admitted by.
 pub(crate) async fn search(api: &ApiContext, id: ServiceId, spec: &types::ServiceSpec) -> Survey {
     search_all(api, &[(id, spec)]).await
@@ -82,26 +75,8 @@ pub(crate) async fn search(api: &ApiContext, id: ServiceId, spec: &types::Servic
 /// One survey for several specs. It has no answers if they need none.
 pub(crate) async fn search_all(api: &ApiContext, specs: &[(ServiceId, &types::ServiceSpec)]) -> Survey {
     let Ok(view) = api.store().map(|store| store.view()) else { return Survey::default() };
-    let prefixes = BTreeSet::from_iter(specs.iter().flat_map(|(id, spec)| sought(&view, *id, spec)));
+    let prefixes = BTreeSet::from_iter(specs.iter().flat_map(|(id, spec)| sought_volumes(&view, *id, spec)));
     if prefixes.is_empty() { Survey::default() } else { survey(api, &Question { prefixes, homes: Vec::new() }).await }
-}
-
-/// The beginnings of the names that the nodes are asked for. A service that may start without its data cannot be refused, and one whose
-/// slots all run has its volumes, unless it gets another.
-fn sought(view: &Tables, id: ServiceId, spec: &types::ServiceSpec) -> Vec<String> {
-    let stored = view.services().get(id).filter(|service| service.spec.keeps_data());
-    let is_global = spec.mode.global.is_some() || spec.mode.global_job.is_some();
-    let keeps_data = !is_global && (stored.is_some() || Policy::of(&spec.labels).is_some_and(Policy::keeps_data));
-    let mut prefixes = Vec::from_iter(named_volumes(spec).filter(|_| keeps_data).cloned());
-    let is_known =
-        |name: &String| stored.is_some_and(|service| service.spec.data_sources().any(|source| source == name));
-    let slots = spec.mode.replicated.as_ref().map_or(1, |mode| mode.replicas.unwrap_or(1));
-    if prefixes.is_empty() || unplaced_slots(view, id, slots).is_empty() && prefixes.iter().all(is_known) {
-        return Vec::new();
-    }
-    // Since a backup the service may have got other volumes.
-    prefixes.extend(stored.filter(|service| Registry::new(view).is_held(service)).map(|_| String::new()));
-    prefixes
 }
 
 /// Warns of copies that services do not use, of services that are split, and of moves that cannot tidy up.

@@ -134,7 +134,9 @@ async fn find(api: &ApiContext, name: &str) -> Result<Status, Error> {
     let mut begins = all.into_iter().filter(|container| !plain.is_empty() && container.id.0.starts_with(plain));
     match (begins.next(), begins.count()) {
         (Some(container), 0) => Ok(container),
-        (Some(_), more) => Err(Error::Ambiguous { what: "container", name: name.to_owned(), matches: more + 1 }),
+        (Some(_), more) => {
+            Err(mesh_control::Error::Ambiguous { what: "container", name: name.to_owned(), matches: more + 1 }.into())
+        }
         (None, _) => Err(Error::NoContainer(name.to_owned())),
     }
 }

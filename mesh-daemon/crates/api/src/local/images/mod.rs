@@ -95,7 +95,9 @@ fn select<'a>(images: &'a [ImageSummary], name: &str) -> Result<&'a ImageSummary
     let mut found = images.iter().filter(|image| hex && begins(image));
     match (found.next(), found.count()) {
         (Some(image), 0) => Ok(image),
-        (Some(_), more) => Err(Error::Ambiguous { what: "image", name: name.to_owned(), matches: more + 1 }),
+        (Some(_), more) => {
+            Err(mesh_control::Error::Ambiguous { what: "image", name: name.to_owned(), matches: more + 1 }.into())
+        }
         (None, _) => Err(absent(name)),
     }
 }

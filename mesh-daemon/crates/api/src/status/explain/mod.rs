@@ -91,7 +91,7 @@ fn source(view: &Tables, from: &str) -> Result<Option<Party>, Error> {
         let names = view.services().iter().map(|it| it.spec.annotations.name.clone());
         match listed(names.filter(|name| name.ends_with(&format!("_{from}")))) {
             _ if from == OUTSIDE => Ok(None),
-            names if names.is_empty() => Err(error),
+            names if names.is_empty() => Err(error.into()),
             names => Err(Error::bad(format!("the source needs its full name: {names}"))),
         }
     })

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use mesh_control::deployments;
+use mesh_control::deployments::step::Driver;
 use mesh_deployment::planner::Change;
 use mesh_model::deployment::Deployment;
 use mesh_model::id::{DeploymentId, ServiceId};
 use mesh_store::{Kind, Store, Tables, WatchEvent};
 use tokio::time::{Instant, interval, sleep};
 
-use super::step::Driver;
-use super::stored;
 use crate::ApiContext;
 use crate::http::error::Error;
 use crate::status::cut_off;
@@ -33,7 +33,7 @@ pub(crate) async fn drive_all(api: &ApiContext, store: &Store) {
         tokio::select! {
             Some(id) = running.next() => drop(ids.remove(&id)),
             _ = collections.tick() => if api.leads(&store.view()) {
-                let _retried = api.update(|tx| stored::collect(tx, api.node.now())).await;
+                let _retried = api.apply(|tx| deployments::collect(tx, api.node.now())).await;
             },
             event = watch.next() => match event {
                 None => return,
@@ -88,7 +88,7 @@ async fn advance(
     }));
     step.found = join_all(searches).await.into_iter().collect();
     let after =
-        api.update(|tx| step.commit(tx, &|| api.node.random(), api.node.now()).map(|()| Tables::clone(tx))).await?;
+        api.apply(|tx| step.commit(tx, &|| api.node.random(), api.node.now()).map(|()| Tables::clone(tx))).await?;
     driver.warnings =
         if step.changes_rules() { cut_off::warnings(api, view, &after, Remedy::File).await } else { Vec::new() };
     Ok(true)

@@ -3,10 +3,7 @@
 pub(crate) mod leader;
 #[cfg(test)]
 mod simulation;
-mod step;
-pub(crate) mod stored;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Json;
@@ -14,7 +11,9 @@ use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use mesh_base::finding::Finding;
-use mesh_deployment::planner::{Progress, World};
+use mesh_control::Code;
+use mesh_control::deployments::{self, latest};
+use mesh_deployment::planner::World;
 use mesh_model::deployment::{Deployment, DeploymentPart};
 use mesh_model::id::{DeploymentId, DeploymentPartId};
 use mesh_model::meta::Meta;
@@ -23,7 +22,7 @@ use mesh_model::service::STACK_LABEL;
 use mesh_store::Tables;
 
 use crate::ApiContext;
-use crate::http::error::{Code, Error};
+use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::http::{body, stale};
 use crate::types::{self, DeploymentRequest, DeploymentState};
@@ -60,8 +59,8 @@ pub(crate) async fn submit(State(api): Api, Path(stack): Path<String>, body: Bod
             .await?;
         parts.push(id);
     }
-    match api.update(|tx| stored::activate(tx, id, &stack, &parts)).await {
-        Err(Error::Rpc { code: Code::AlreadyExists, .. }) => {
+    match api.apply(|tx| deployments::activate(tx, id, &stack, &parts)).await {
+        Err(Error::Control(mesh_control::Error::Rpc { code: Code::AlreadyExists, .. })) => {
             Err(Error::unavailable("another deployment has come first: repeat the request"))
         }
         result => result.map(|()| StatusCode::CREATED),
@@ -80,43 +79,24 @@ pub(crate) async fn inspect(
     let view = api.view().await?;
     let deployment = view.deployments().get(id);
     if stale::is_stale() && deployment.is_none_or(|it| it.is_open) {
-        return Err(Error::NoLeader { missing: Vec::new() });
+        return Err(Error::no_leader());
     }
     let deployment = deployment.ok_or_else(|| Error::not_found("deployment", id.to_string()))?;
-    let (progress, world) =
-        (stored::progress(deployment)?, stored::world(&view, &deployment.stack, &World::default(), api.node.now()));
+    let (progress, world) = (
+        deployments::progress(deployment)?,
+        deployments::world(&view, &deployment.stack, &World::default(), api.node.now()),
+    );
     let from = params.get("from").and_then(|it| it.parse().ok()).unwrap_or(0);
-    Ok(Json(named(&view, deployment, &progress, progress.report(&world, from))))
+    Ok(Json(deployments::describe(&view, deployment, &progress, progress.report(&world, from))))
 }
 
 pub(crate) async fn cancel(State(api): Api, Path(id): Path<DeploymentId>) -> Result<StatusCode, Error> {
-    api.update(|tx| {
+    api.apply(|tx| {
         let deployment = tx.find::<Deployment>(id)?;
-        stored::stop(tx, &deployment, DeploymentState::Cancelled, "a user has cancelled the deployment")
+        deployments::stop(tx, &deployment, DeploymentState::Cancelled, "a user has cancelled the deployment")
     })
     .await?;
     Ok(StatusCode::NO_CONTENT)
-}
-
-fn named(view: &Tables, stored: &Deployment, progress: &Progress, report: types::Deployment) -> types::Deployment {
-    let state = if stored::is_paused(view, stored, progress) { DeploymentState::Paused } else { report.state };
-    types::Deployment {
-        id: stored.id.to_string(),
-        stack: stored.stack.clone(),
-        created_at: stored.meta.created_at.to_string(),
-        state,
-        ..report
-    }
-}
-
-/// The last deployment of each stack, without its log.
-pub(crate) fn latest(view: &Tables) -> impl Iterator<Item = types::Deployment> {
-    let mut all = Vec::from_iter(view.deployments().iter());
-    all.sort_by_key(|it| it.number);
-    BTreeMap::from_iter(all.into_iter().map(|it| (&it.stack, it))).into_values().filter_map(|it| {
-        let progress = stored::progress(it).ok()?;
-        Some(named(view, it, &progress, progress.summary()))
-    })
 }
 
 /// The deployments that are under way, and those that have left half a release which nobody has touched since.

@@ -4,13 +4,16 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
+use std::sync::atomic::AtomicI64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use jiff::Timestamp;
 use mesh_base::access_rule::ALLOW_LABEL;
 use mesh_base::finding::Level;
+use mesh_control::deployments::step::Driver;
+use mesh_control::{Error, deployments};
 use mesh_manager::Controllers;
 use mesh_model::clock::Clock;
 use mesh_model::cluster::{Cluster, Recovery};
@@ -27,9 +30,6 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, from_value, json};
 
-use super::step::Driver;
-use super::stored;
-use crate::http::error::Error;
 use crate::status::service_findings::Examined;
 use crate::types::{DeploymentState, ServiceState};
 
@@ -126,7 +126,7 @@ impl Swarm {
                 parts.push(id);
             }
             if writes == 3 {
-                self.write(|tx| stored::activate(tx, id, "s", &parts)).unwrap();
+                self.write(|tx| deployments::activate(tx, id, "s", &parts)).unwrap();
             } else if version == 2 {
                 self.tick();
                 assert_eq!(self.services(), before, "a service has changed before the activation");
@@ -230,7 +230,7 @@ impl Swarm {
         }
         let view = self.store.view();
         let (state, log) =
-            (super::latest(&view).next().unwrap().state, String::from_iter((1..=version).map(|it| self.log(it))));
+            (deployments::latest(&view).next().unwrap().state, String::from_iter((1..=version).map(|it| self.log(it))));
         let is_whole = matches!(state, DeploymentState::Succeeded | DeploymentState::RolledBack);
         for service in view.services().iter().filter(|it| !it.spec.mode.is_job()) {
             let (name, rule) = (&service.spec.annotations.name, &service.spec.annotations.labels[ALLOW_LABEL]);
@@ -248,7 +248,7 @@ impl Swarm {
             view.services().iter().any(|it| it.publishes()) || !is_whole && log.contains("ports are closed"),
             "{log}"
         );
-        self.write(|tx| stored::collect(tx, self.now() + Duration::from_mins(6))).unwrap();
+        self.write(|tx| deployments::collect(tx, self.now() + Duration::from_mins(6))).unwrap();
         assert!(self.store.view().deployment_parts().is_empty());
         state
     }
@@ -297,7 +297,7 @@ async fn a_second_deployment_a_cancellation_or_a_restore_may_come_at_any_time() 
         if seed % 5 < 2 {
             let images = |swarm: &Swarm| Vec::from_iter(swarm.services().into_values().map(|it| it["task"].clone()));
             let before = images(&swarm);
-            swarm.write(|tx| stored::stop(tx, &second, DeploymentState::Cancelled, "")).unwrap();
+            swarm.write(|tx| deployments::stop(tx, &second, DeploymentState::Cancelled, "")).unwrap();
             swarm.finish(2);
             assert_eq!(images(&swarm), before, "seed {seed}");
         } else {

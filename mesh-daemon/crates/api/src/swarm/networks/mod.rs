@@ -1,5 +1,6 @@
 //! `/networks`: the swarm's overlay networks, in dockerd's format.
 
+pub(crate) mod labels;
 mod usage;
 
 use std::sync::Arc;
@@ -10,21 +11,23 @@ use axum::body::Body;
 use axum::extract::{Extension, Path, Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
+use mesh_control::Code;
+use mesh_control::services::is_host;
 use mesh_model::cluster::Cluster;
 use mesh_model::id::NetworkId;
 use mesh_model::local_network::LocalNetworks;
-use mesh_model::network::{HOST, HOST_ID, Network, NetworkSpec};
+use mesh_model::network::{HOST, Network, NetworkSpec};
 use mesh_model::service::Service;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{Key, Store, Tables, Tx, WatchEvent};
 use serde_json::json;
 
-use crate::http::error::{Code, Error};
+use crate::http::body;
+use crate::http::error::Error;
 use crate::http::filters::PRUNE;
 use crate::http::query::Params;
 use crate::http::version::{NETWORKS_REPORT_IPV4, NETWORKS_REPORT_USAGE, Version};
-use crate::http::{body, find_object};
 use crate::local::{engine, networks as local};
 use crate::{ApiContext, LocalNodeState, convert, types};
 
@@ -109,11 +112,11 @@ pub(crate) async fn inspect(
 async fn find(api: &ApiContext, here: &LocalNetworks, name: String, params: &Params) -> Result<types::Network, Error> {
     if params.get("scope") != Some("local") && api.store().is_ok() {
         let view = api.view().await?;
-        match find_object::find::<Network>(&view, &name) {
+        match mesh_control::find::<Network>(&view, &name) {
             Ok(network) if network.is_host() && name == HOST && params.get("scope").is_none() => {}
             Ok(network) if params.flag("verbose") => return Ok(verbose(&view, here, &network)),
             Ok(network) => return Ok(local::overlay(here, &network)),
-            Err(error @ Error::Ambiguous { .. }) => return Err(error),
+            Err(error @ mesh_control::Error::Ambiguous { .. }) => return Err(error.into()),
             // The store has no `host` network until the first service uses it.
             Err(_) if params.get("scope") == Some("swarm") && is_host(&name) => {
                 return Ok(convert::network(&Network::host()));
@@ -128,11 +131,6 @@ async fn find(api: &ApiContext, here: &LocalNetworks, name: String, params: &Par
     let named = local.iter().find(|network| network.name == name || network.id == name);
     let found = named.or_else(|| local.iter().find(|network| !name.is_empty() && network.id.starts_with(&name)));
     found.cloned().ok_or_else(|| Error::not_found("network", name))
-}
-
-/// Whether `name` refers to the `host` network.
-pub(crate) fn is_host(name: &str) -> bool {
-    name == HOST || name == HOST_ID.to_string()
 }
 
 /// Converts a network, including its services and their running tasks.
@@ -183,13 +181,13 @@ pub(super) fn checked_spec(api: &ApiContext, mut request: types::NetworkCreateRe
     if api.store().is_err() && api.node.local().node_state == LocalNodeState::Outside {
         return Err(Error::internal(Error::NotInSwarm.to_string()));
     }
-    convert::network_spec(&request)
+    Ok(convert::network_spec(&request)?)
 }
 
 /// Checks a create request without storing it or allocating its subnets.
 pub(crate) async fn dry_run(State(api): Api, body: Body) -> Result<StatusCode, Error> {
     let spec = checked_spec(&api, body::parse(&body::read(body).await?)?)?;
-    super::access_rules::check_network(&spec, None)?;
+    mesh_control::access_rules::check_network(&spec, None)?;
     let view = api.store()?.view();
     if spec.is_encrypted() {
         check_encrypted(&view)?;
@@ -207,15 +205,16 @@ pub(crate) async fn create(State(api): Api, sent: Request) -> Result<Response, E
     let spec = checked_spec(&api, request)?;
     let id = NetworkId::from_u128(api.node.random());
     api.update(|tx| {
-        super::access_rules::check_network(&spec, None)?;
+        mesh_control::access_rules::check_network(&spec, None)?;
         if spec.is_encrypted() {
             check_encrypted(tx)?;
         }
         if spec.ingress && tx.networks().iter().any(|network| network.spec.ingress) {
-            return Err(Error::Rpc {
+            return Err(mesh_control::Error::Rpc {
                 code: Code::AlreadyExists,
                 desc: "ingress network is already present".to_owned(),
-            });
+            }
+            .into());
         }
         Ok(tx.create(Network::new(id, spec.clone()))?)
     })
@@ -224,9 +223,9 @@ pub(crate) async fn create(State(api): Api, sent: Request) -> Result<Response, E
         api.update(|tx| Ok(tx.remove::<Network>(id)?)).await?;
         return Err(Error::Refused { status: StatusCode::FORBIDDEN, message });
     }
-    let unknown = super::access_rules::network_doubts(&api.store()?.view(), &spec, &[]).into_iter();
+    let unknown = mesh_control::access_rules::network_doubts(&api.store()?.view(), &spec, &[]).into_iter();
     let unknown = unknown.map(|warning| format!("WARNING: {warning}"));
-    let warning = Vec::from_iter(super::ignored::of_network(&spec).into_iter().chain(unknown)).join("\n");
+    let warning = Vec::from_iter(mesh_control::ignored::of_network(&spec).into_iter().chain(unknown)).join("\n");
     let created = types::NetworkCreated { id: id.to_string(), warning, ..types::NetworkCreated::default() };
     Ok((StatusCode::CREATED, Json(created)).into_response())
 }
@@ -294,7 +293,7 @@ pub(crate) async fn remove(State(api): Api, Path(name): Path<String>, sent: Requ
         _ => {}
     }
     api.update(|tx| {
-        let network = find_object::find::<Network>(tx, &name)?;
+        let network = mesh_control::find::<Network>(tx, &name)?;
         remove_unused(tx, &network)
     })
     .await?;
@@ -329,7 +328,7 @@ fn check_unused(tables: &Tables, network: &Network) -> Result<(), Error> {
     if let Some(service) = tables.services().by_key(Key::Network(id)).next() {
         return Err(Error::precondition(format!("network {id} is in use by service {}", service.id)));
     }
-    super::previous_spec::check_unneeded(tables, "network", &network.spec.annotations.name, |spec| {
+    mesh_control::services::previous_spec::check_unneeded(tables, "network", &network.spec.annotations.name, |spec| {
         spec.networks().iter().any(|attachment| attachment.network_id == id)
     })?;
     let is_attached = |task: &&Arc<Task>| task.service_id.is_none() && !task.status.state.is_terminal();

@@ -12,11 +12,11 @@ use mesh_model::id::NodeId;
 use mesh_runtime::images::Credentials;
 use mesh_store::node_matches;
 
-use super::{Api, auth};
+use super::{Api, credentials};
 use crate::http::error::Error;
 use crate::http::{body, proxy};
-use crate::swarm::pushed_images;
 use crate::{ApiContext, types};
+use mesh_control::pushed_images;
 
 /// Timeout for the answer of one node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,7 +36,7 @@ pub(crate) async fn dry_run(State(api): Api, headers: HeaderMap, body: Body) -> 
     } else {
         let deployed = view.services().by_name(&spec.name).next();
         // Those that the nodes would get.
-        let auth = auth::from_headers(&headers)?.or_else(|| deployed?.spec.task.registry_auth.clone());
+        let auth = credentials(&headers)?.or_else(|| deployed?.spec.task.registry_auth.clone());
         let credentials = auth.and_then(|auth| Credentials::of_docker(&auth.0).ok()).unwrap_or_default();
         // Docker Hub denies access to a repository that does not exist. A new service may wait for its login or its image.
         let is_certain = |error: &Error| {

@@ -506,7 +506,7 @@ async fn one_command_allows_all_that_an_audit_has_ever_counted() {
     let [only] = &found[..] else { panic!("{found:?}") };
     assert_eq!(only.found, "cron has called db, stat has called db: network closed denies such calls after the audit");
     assert!(only.fix.ends_with("'mesh.allow-from=good,cron,stat' closed`"), "{only:?}");
-    assert!(crate::swarm::access_rules::doubts(&view, swarm.service(), &[])[0].contains("not enforced for it"));
+    assert!(mesh_control::access_rules::doubts(&view, swarm.service(), &[])[0].contains("not enforced for it"));
 }
 
 #[tokio::test]

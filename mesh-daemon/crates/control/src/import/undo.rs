@@ -1,0 +1,218 @@
+//! Decides whether the services can go back to Docker, and with which specs. Pure.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::path::Path;
+
+use mesh_model::import::{Host, Import, Phase};
+use mesh_model::node::NodeState;
+use mesh_store::Tables;
+
+use super::plan_of;
+use crate::types::{ImportService, ServiceSpec};
+use crate::{Error, convert};
+
+/// What only one of the two systems may have.
+#[derive(Debug)]
+enum Claim {
+    Volume(String),
+    /// A directory of the host, a disk or a share, to which it writes.
+    Path(String),
+    Port(u32, String),
+}
+
+impl Claim {
+    fn overlaps(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Volume(one), Self::Volume(other)) => one == other,
+            (Self::Path(one), Self::Path(other)) => {
+                Path::new(one).starts_with(other) || Path::new(other).starts_with(one)
+            }
+            (Self::Port(one, its), Self::Port(other, protocol)) => (one, its) == (other, protocol),
+            (Self::Volume(_) | Self::Path(_) | Self::Port(..), _) => false,
+        }
+    }
+}
+
+impl fmt::Display for Claim {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Volume(name) => write!(f, "volume {name}"),
+            Self::Path(path) => f.write_str(path),
+            Self::Port(number, protocol) => write!(f, "port {number}/{protocol}"),
+        }
+    }
+}
+
+fn claims(spec: &ServiceSpec) -> impl Iterator<Item = Claim> {
+    let mounts = spec.task_template.container_spec.iter().flat_map(|it| &it.mounts).filter(|it| !it.source.is_empty());
+    let of_mounts = mounts.flat_map(|mount| {
+        let options = mount.volume_options.as_ref().and_then(|it| it.driver_config.as_ref());
+        let (volume, path) = match mount.effective_kind() {
+            "volume" => {
+                (Some(&mount.source), options.and_then(|it| it.options.get("device")).filter(|it| it.contains('/')))
+            }
+            "bind" => (None, Some(&mount.source).filter(|it| !it.ends_with(".sock"))),
+            _ => (None, None),
+        };
+        [volume.cloned().map(Claim::Volume), path.filter(|_| !mount.read_only).cloned().map(Claim::Path)]
+    });
+    let ports = spec.endpoint_spec.iter().flat_map(|it| &it.ports).filter(|it| it.published_port != 0);
+    let protocol = |name: &str| if name.is_empty() { "tcp" } else { name }.to_owned();
+    of_mounts.flatten().chain(ports.map(move |it| Claim::Port(it.published_port, protocol(&it.protocol))))
+}
+
+/// Refuses if Docker's old specs may not fit the data that mesh's services have written, or if a service that stays on mesh has a [`Claim`]
+/// of theirs.
+pub(super) fn check(view: &Tables, import: &Import) -> Result<(), Error> {
+    let (mut reasons, mut restored) = (Vec::new(), Vec::new());
+    for group in view.import_groups().iter().filter(|it| matches!(it.phase, Phase::Starting | Phase::Moved)) {
+        let plan = plan_of(group)?;
+        for planned in &plan.services {
+            let (name, Some(live)) = (&planned.spec.name, view.services().named(&planned.spec.name)) else { continue };
+            let spec = convert::service(live).spec;
+            if let Some(count) = has_added_slots(&planned.spec, &spec) {
+                reasons.push(format!(
+                    "service {name} has volumes for replicas that Docker does not know, and they would stay behind: run `meshctl \
+                     service scale {name}={count}`"
+                ));
+            }
+            if let Some(what) = change(&planned.spec, &spec) {
+                reasons.push(format!(
+                    "service {name} has other {what} than at the import: if the former ones can read its data, return to them with \
+                     `meshctl stack rollback` or `meshctl service rollback`"
+                ));
+            }
+            for (slot, home) in &planned.imported.homes {
+                let slot_now = mesh_volume::Slot::of_service(live, *slot);
+                let now = slot_now.and_then(|it| Some(mesh_volume::Registry::new(view).home_node(&it)?.0));
+                if now.is_some_and(|now| now != *home) {
+                    reasons.push(format!("{name}.{slot} has left its node: return with `meshctl volume choose`"));
+                }
+            }
+        }
+        restored.extend(plan.services.iter().flat_map(|it| claims(&it.spec)));
+        restored.extend(plan.volumes.into_iter().map(Claim::Volume));
+    }
+    let planned = view.import_groups().iter().map(|it| plan_of(it)).collect::<Result<Vec<_>, _>>()?;
+    let planned = BTreeSet::from_iter(planned.iter().flat_map(|it| &it.services).map(|it| &it.spec.name));
+    for other in view.services().iter().filter(|it| !planned.contains(&it.spec.annotations.name)) {
+        let spec = convert::service(other).spec;
+        if let Some(claim) = claims(&spec).find(|own| restored.iter().any(|it| it.overlaps(own))) {
+            reasons.push(format!("service {} is not Docker's, and has {claim}: remove it", spec.name));
+        }
+    }
+    let is_away = |it: &&Host| view.nodes().get(it.node).is_some_and(|it| it.status.state == NodeState::Down);
+    reasons.extend(import.hosts.iter().filter(is_away).map(|it| format!("node {} is down: bring it back", it.name)));
+    if reasons.is_empty() {
+        return Ok(());
+    }
+    let reasons = reasons.join("; ");
+    Err(Error::precondition(format!(
+        "nothing is undone: {reasons}. To stay on mesh, run `meshctl import swarm --finish`"
+    )))
+}
+
+fn change(before: &ServiceSpec, now: &ServiceSpec) -> Option<&'static str> {
+    let [before, now] = [before, now].map(|it| it.task_template.container_spec.clone().unwrap_or_default());
+    let [secrets, mounts] = [
+        [&before, &now].map(|it| BTreeSet::from_iter(it.secrets.iter().map(|it| [&*it.secret_id, ""]))),
+        [&before, &now].map(|it| BTreeSet::from_iter(it.mounts.iter().map(|it| [&*it.source, &*it.target]))),
+    ];
+    let changes = [
+        ("images", before.image != now.image),
+        ("secrets", secrets[0] != secrets[1]),
+        ("mounts", mounts[0] != mounts[1]),
+    ];
+    changes.into_iter().find_map(|(what, is_changed)| is_changed.then_some(what))
+}
+
+/// The former number of replicas, if there are more now and each has a volume of its own.
+fn has_added_slots(before: &ServiceSpec, now: &ServiceSpec) -> Option<u64> {
+    let mut mounts = now.task_template.container_spec.iter().flat_map(|it| &it.mounts);
+    let is_per_slot = mounts.any(|it| it.effective_kind() == "volume" && it.source.contains(".Task.Slot"));
+    let [before, now] = [before, now].map(|it| it.mode.replicated.as_ref()?.replicas);
+    before.filter(|_| is_per_slot && now > before)
+}
+
+/// A spec that Swarm runs only where the service has its data. Swarm knows no homes, so that takes constraints.
+pub fn at_homes(mut spec: ServiceSpec, service: &ImportService, hosts: &[Host]) -> ServiceSpec {
+    let (homes, others): (Vec<_>, Vec<_>) =
+        hosts.iter().partition(|host| service.imported.homes.values().any(|home| *home == host.node));
+    let wanted = match &homes[..] {
+        _ if homes.is_empty() || others.is_empty() => return spec,
+        [home] => vec![format!("node.id=={}", home.docker_node)],
+        _ => others.iter().map(|it| format!("node.id!={}", it.docker_node)).collect(),
+    };
+    let constraints = &mut spec.task_template.placement.get_or_insert_default().constraints;
+    let names_node =
+        |text: &String| mesh_model::constraint::Constraint::parse(text).is_ok_and(|it| it.names_one_node());
+    if !constraints.iter().any(names_node) {
+        let new = Vec::from_iter(wanted.into_iter().filter(|it| !constraints.contains(it)));
+        constraints.extend(new);
+    }
+    spec
+}
+
+#[test]
+fn swarm_is_led_to_the_data_by_constraints() {
+    let node = mesh_model::id::NodeId::from_u128;
+    let host = |at| Host {
+        name: String::new(),
+        node: node(at),
+        docker_node: format!("d{at}"),
+        is_manager: false,
+        availability: String::new(),
+    };
+    for (homes, before, after) in [
+        (&[][..], "", ""),
+        (&[2], "node.role==worker", "node.role==worker node.id==d2"),
+        (&[2], "node.hostname==b", "node.hostname==b"),
+        (&[1, 3], "", "node.id!=d2"),
+        (&[1, 3], "node.id!=d2", "node.id!=d2"),
+        (&[1, 2, 3], "", ""),
+    ] {
+        let (mut service, mut spec) = (ImportService::default(), ServiceSpec::default());
+        service.imported.homes = (1..).zip(homes.iter().copied().map(node)).collect();
+        spec.task_template.placement.get_or_insert_default().constraints =
+            before.split_whitespace().map(str::to_owned).collect();
+        let spec = at_homes(spec, &service, &[1, 2, 3].map(host));
+        assert_eq!(spec.task_template.placement.unwrap().constraints.join(" "), after);
+    }
+}
+
+#[test]
+fn only_added_replicas_with_volumes_of_their_own_hold_an_undo_up() {
+    for (source, now, expected) in [("v{{.Task.Slot}}", 3, Some(2)), ("v{{.Task.Slot}}", 2, None), ("v", 3, None)] {
+        let task = serde_json::json!({"ContainerSpec": {"Mounts": [{"Type": "volume", "Source": source}]}});
+        let spec = |count| serde_json::json!({"TaskTemplate": task, "Mode": {"Replicated": {"Replicas": count}}});
+        let [before, now] = [2, now].map(|it| serde_json::from_value(spec(it)).unwrap());
+        assert_eq!(has_added_slots(&before, &now), expected, "{source}");
+    }
+}
+
+#[test]
+fn a_service_that_stays_may_share_no_volume_port_or_written_path_with_dockers() {
+    use serde_json::{Value, json};
+    let spec = |mount: &Value, port: u16| {
+        let task = json!({"ContainerSpec": {"Mounts": [mount]}});
+        serde_json::from_value(json!({"TaskTemplate": task, "EndpointSpec": {"Ports": [{"PublishedPort": port}]}}))
+            .unwrap()
+    };
+    let bind = |path, is_read_only| json!({"Type": "bind", "Source": path, "ReadOnly": is_read_only});
+    let device =
+        json!({"Type": "volume", "Source": "v", "VolumeOptions": {"DriverConfig": {"Options": {"device": "/srv"}}}});
+    let restored: ServiceSpec = spec(&bind("/srv/files", false), 80);
+    for (mount, port, expected) in [
+        (bind("/srv/files/", false), 0, "/srv/files/"),
+        (bind("/srv/files/new", false), 0, "/srv/files/new"),
+        (device, 0, "/srv"),
+        (bind("/srv/files2", false), 81, ""),
+        (bind("/", true), 0, ""),
+        (bind("/", true), 80, "port 80/tcp"),
+    ] {
+        let other = spec(&mount, port);
+        let found = claims(&other).find(|own| claims(&restored).any(|it| it.overlaps(own)));
+        assert_eq!(found.map(|it| it.to_string()).unwrap_or_default(), expected);
+    }
+}
