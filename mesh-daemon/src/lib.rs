@@ -15,6 +15,7 @@ pub use mesh_cluster as cluster;
 pub use mesh_control as control;
 pub use mesh_datapath as datapath;
 pub use mesh_datapath::doctor;
+pub use mesh_diagnosis as diagnosis;
 pub use mesh_dns as dns;
 pub use mesh_manager as manager;
 pub use mesh_model as model;

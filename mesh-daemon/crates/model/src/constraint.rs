@@ -74,8 +74,7 @@ impl Constraint {
     }
 
     /// Whether it asks for the host of this name, or for any other.
-    #[must_use]
-    pub fn is_about_host(&self, name: &str) -> bool {
+    pub(crate) fn is_about_host(&self, name: &str) -> bool {
         self.key.eq_ignore_ascii_case("node.hostname") && self.value.eq_ignore_ascii_case(name)
     }
 

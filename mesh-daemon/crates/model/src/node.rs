@@ -386,6 +386,12 @@ impl Node {
         if self.spec.annotations.name.is_empty() { hostname } else { &self.spec.annotations.name }
     }
 
+    /// The display name, or else the id: a node that has never connected has no name.
+    #[must_use]
+    pub fn name_or_id(&self) -> String {
+        if self.name().is_empty() { self.id.to_string() } else { self.name().to_owned() }
+    }
+
     /// The newest format of the cluster that it reads.
     #[must_use]
     pub fn format(&self) -> u32 {

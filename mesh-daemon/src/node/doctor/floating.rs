@@ -8,19 +8,8 @@ use crate::datapath::floating::{answers_ping, resolve};
 use crate::doctor::Finding;
 use crate::model::floating::HookState;
 use crate::model::id::NodeId;
-use crate::store::Tables;
 
 const CHECK: &str = "floating address";
-
-/// The addresses that no node is eligible for, of which the nodes know nothing.
-pub(super) fn without_nodes(view: &Tables) -> impl Iterator<Item = Finding> {
-    let all = view.cluster().into_iter().flat_map(|cluster| &cluster.floating_addresses);
-    all.filter(|floating| !view.nodes().iter().any(|node| floating.admits(node))).map(|floating| {
-        let found =
-            format!("no node meets the constraints of {}: {}", floating.address, floating.constraints.join(", "));
-        Finding::broken(CHECK, found, "label a node, or run `meshctl address add` with other constraints")
-    })
-}
 
 /// The findings of this node. With a hook it asks by ping, because a cloud answers ARP for all addresses.
 pub(super) async fn check(snapshot: &AgentSnapshot, own: NodeId, has_hook: bool) -> Vec<Finding> {

@@ -10,11 +10,9 @@ mod hooks;
 mod neighbours;
 mod probe;
 mod request;
-mod swarm;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,11 +20,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use jiff::Timestamp;
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use self::request::request_report;
-use self::swarm::{held_by_writer, held_for_data, left_behind, ports, subnets, tunnels};
 use super::address::listen_addr;
 use super::address::remotes::Remotes;
 use super::address::settings::PublishedAt;
@@ -39,11 +35,11 @@ use crate::cluster::trust::KeyStore;
 use crate::datapath::maps::Maps;
 use crate::datapath::xdp::XdpRule;
 use crate::datapath::{Pins, ethtool, facts};
-use crate::doctor::{self, Finding, Level};
+use crate::diagnosis::doctor::nodes::{self, Answer, Examiner, MAX_MEMBERS, Report, Verdict, named};
+use crate::doctor::{self, Finding};
 use crate::model::clock::Clock;
 use crate::model::cluster::DATA_PATH_PORT;
 use crate::model::id::NodeId;
-use crate::model::node::{Node, NodeState};
 use crate::node::address::listen_addr::hostname;
 use crate::report::chain;
 use crate::store::{self, Tables};
@@ -53,10 +49,6 @@ use crate::supervisor::Supervisor;
 const NODE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for a call to a manager or member.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of members to probe; larger clusters need other monitoring.
-const MAX_MEMBERS: usize = 64;
-/// Clock skew above which a warning is given. Certificates tolerate an hour.
-const MAX_CLOCK_SKEW: Duration = Duration::from_secs(2);
 
 /// Examines this node.
 pub(super) struct Doctor {
@@ -80,29 +72,6 @@ pub(super) struct Doctor {
     pub(super) draining: watch::Receiver<bool>,
     pub(super) has_address_hook: bool,
     pub(super) socket_mounts: SocketMounts,
-}
-
-/// The results of one node.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-struct Report {
-    hostname: String,
-    findings: Vec<Finding>,
-    vtep: IpAddr,
-    /// Its smallest path MTU to any node.
-    mtu: u32,
-    /// The VTEPs that it probed; a subset in a large swarm.
-    #[serde(default)]
-    sent_to: Vec<IpAddr>,
-    /// The longest VXLAN probe received from each sender. None if the node could not listen.
-    heard: Option<BTreeMap<IpAddr, u32>>,
-    /// The senders of received ESP probes.
-    #[serde(default)]
-    esp: Option<BTreeSet<IpAddr>>,
-    /// The UDP port that it sent them to; None for IP protocol 50.
-    #[serde(default)]
-    esp_udp_port: Option<NonZeroU16>,
-    /// Its clock when the report was finished.
-    now: Timestamp,
 }
 
 /// Runs the checks and streams the report to the requesting manager.
@@ -195,58 +164,24 @@ impl Doctor {
     /// Checks all nodes: this one directly, which works without a leader, and the others through their sessions.
     pub(super) async fn all(&self, view: &Tables, node_streams: &NodeStreams) -> Vec<Finding> {
         // The other checks would advise to repair a swarm that must stay down.
-        if let Some(replaced) = swarm::replaced(view, self.key_store.credentials().identity().node) {
+        if let Some(replaced) = nodes::replaced(view, self.key_store.credentials().identity().node) {
             return named(vec![replaced], &hostname());
         }
-        let (findings, is_lost) = self.check_cluster(view, node_streams).await;
+        let first = self.check_cluster(view, node_streams).await;
         // Retry once: probes can be lost by chance, or on a node that is just starting.
-        if is_lost { self.check_cluster(view, node_streams).await.0 } else { findings }
+        if first.has_lost_probes { self.check_cluster(view, node_streams).await.findings } else { first.findings }
     }
 
-    /// Also returns whether probes between responding nodes were lost.
-    async fn check_cluster(&self, view: &Tables, node_streams: &NodeStreams) -> (Vec<Finding>, bool) {
+    async fn check_cluster(&self, view: &Tables, node_streams: &NodeStreams) -> Verdict {
         let own = self.key_store.credentials().identity().node;
         let asked = view.nodes().iter().map(|node| async move {
-            let asked =
+            let report =
                 if node.id == own { Ok(self.report(true).await) } else { request_report(node.id, node_streams).await };
-            (Arc::clone(node), asked.map_err(|error| chain(&error)), self.clock.now())
+            let has_vote = node_streams.vote(node.id).is_some();
+            Answer { node, has_vote, report: report.map_err(|error| chain(&error)), received_at: self.clock.now() }
         });
         let answers = futures_util::future::join_all(asked).await;
-        let (mut findings, mut reports, mut silent) = (Vec::new(), Vec::new(), Vec::new());
-        for (node, answer, now) in answers {
-            if let Some(problem) = node.manager_problem(|node| node_streams.vote(node.id).is_some()) {
-                let fix = "this manager cannot be elected leader; if this persists, see its daemon's log or run `docker node demote`";
-                findings.extend(named(vec![Finding::warning("manager", problem.message, fix)], node.name()));
-            }
-            match answer {
-                Ok(report) => {
-                    findings.extend(named(report.findings.clone(), &report.hostname));
-                    if node.id != own {
-                        findings.extend(named(vec![clock(now, report.now)], &report.hostname));
-                    }
-                    reports.push(report);
-                }
-                Err(why) => {
-                    findings.push(unreachable_node(&node, &why));
-                    // The fault being probed for may be what lost its report.
-                    let is_there = node.status.state == NodeState::Ready;
-                    silent.extend(node.vteps.iter().filter(|_| is_there).map(|vtep| (node.name().to_owned(), *vtep)));
-                }
-            }
-        }
-        let mut between = tunnels(&reports, &silent);
-        between.extend(swarm::esp_of(view, &reports));
-        let is_lost = silent.is_empty() && between.iter().any(|finding| finding.level == Level::Broken);
-        findings.extend(between);
-        findings.extend(subnets(view).into_iter().chain(swarm::full_networks(view)));
-        findings.extend(floating::without_nodes(view));
-        findings.extend(swarm::renamed(view));
-        findings.extend(left_behind(view).chain(held_for_data(view)).chain(held_by_writer(view)));
-        findings.extend(named(
-            ports(view).chain(swarm::copy(view)).chain(swarm::brake(view, self.clock.now())).collect(),
-            &hostname(),
-        ));
-        (findings, is_lost)
+        nodes::judge(view, Examiner { node: own, hostname: &hostname() }, answers, self.clock.now())
     }
 
     async fn report(&self, listens: bool) -> Report {
@@ -498,36 +433,3 @@ async fn tcp(address: SocketAddr) -> Finding {
     let fix = "check that its daemon is running and the port is open between the nodes";
     Finding::broken("7946/tcp", format!("{address}: {why}"), fix)
 }
-
-fn named(mut findings: Vec<Finding>, node: &str) -> Vec<Finding> {
-    findings.iter_mut().for_each(|finding| node.clone_into(&mut finding.node));
-    findings
-}
-
-fn unreachable_node(node: &Node, why: &str) -> Finding {
-    let finding = match node.status.state {
-        NodeState::Down => Finding::broken(
-            "node",
-            format!("down: {}", node.status.message),
-            "start its daemon, or run `meshctl doctor` on it to check its connection to the leader; if it is permanently lost, run `docker node rm`, for a manager after `docker node demote`",
-        ),
-        NodeState::Disconnected => {
-            Finding::broken("node", &node.status.message, "check its host, its link and its daemon's log")
-        }
-        NodeState::Ready | NodeState::Unknown => Finding::broken("node", why, "see its daemon's log"),
-    };
-    let name = if node.name().is_empty() { node.id.to_string() } else { node.name().to_owned() };
-    Finding { node: name, ..finding }
-}
-
-fn clock(leader: Timestamp, theirs: Timestamp) -> Finding {
-    let skew = leader.duration_since(theirs).unsigned_abs();
-    if skew <= MAX_CLOCK_SKEW {
-        return Finding::ok("clock", "in sync with the leader");
-    }
-    let found = format!("offset of {:.1} s from the leader", skew.as_secs_f64());
-    Finding::warning("clock", found, "run NTP on all nodes (chrony, systemd-timesyncd)")
-}
-
-#[cfg(test)]
-mod tests;

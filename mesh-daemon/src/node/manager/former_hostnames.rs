@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use crate::model::constraint::Constraint;
 use crate::model::node::Node;
 use crate::model::task::TaskSpec;
 use crate::report::chain;
@@ -11,22 +10,14 @@ use crate::store::{Store, Tables};
 /// The time between two calls of [`forget_unused`], which reads all services while a node has a former name.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(5);
 
-fn names(task: &TaskSpec, hostname: &str) -> bool {
-    task.placement.constraints.iter().any(|text| Constraint::parse(text).is_ok_and(|it| it.is_about_host(hostname)))
-}
-
-/// The services with a constraint on this host name.
-pub(crate) fn users<'a>(view: &'a Tables, hostname: &'a str) -> impl Iterator<Item = &'a str> {
-    view.services().iter().filter(|it| names(&it.spec.task, hostname)).map(|it| it.spec.annotations.name.as_str())
-}
-
 /// A rollback may need it too, unless it is another host's by now. So does a task that its update has not replaced yet.
 fn is_used(view: &Tables, hostname: &str) -> bool {
+    let names = |task: &TaskSpec| task.placement.names_host(hostname);
     let is_taken =
         view.nodes().iter().flat_map(|it| &it.description).any(|it| it.hostname.eq_ignore_ascii_case(hostname));
-    users(view, hostname).next().is_some()
-        || !is_taken && view.services().iter().flat_map(|it| &it.previous_spec).any(|it| names(&it.task, hostname))
-        || view.tasks().iter().any(|it| it.status.state.is_on_node() && names(&it.spec, hostname))
+    view.services().iter().any(|service| names(&service.spec.task))
+        || !is_taken && view.services().iter().flat_map(|it| &it.previous_spec).any(|it| names(&it.task))
+        || view.tasks().iter().any(|it| it.status.state.is_on_node() && names(&it.spec))
 }
 
 /// The next call retries a failure.

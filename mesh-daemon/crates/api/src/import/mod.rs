@@ -16,10 +16,8 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
-use mesh_base::finding::Finding;
-use mesh_control::import::{self, has_moved, is_paused, of, plan_of};
-use mesh_model::import::{Goal, Import, ImportGroup, Phase};
-use mesh_store::Tables;
+use mesh_control::import::{self, is_paused, of, plan_of};
+use mesh_model::import::{Import, ImportGroup, Phase};
 
 use crate::http::body;
 use crate::http::error::Error;
@@ -75,23 +73,4 @@ async fn begin(api: &ApiContext, request: types::Import) -> Result<(), Error> {
         api.update(|tx| Ok(tx.create(group.clone())?)).await?;
     }
     Ok(())
-}
-
-/// An import that is neither finished nor undone.
-pub(crate) fn finding(view: &Tables) -> Option<Finding> {
-    let import = of(view)?;
-    if view.import_groups().iter().all(|it| matches!(it.phase, Phase::Waiting | Phase::Returned)) {
-        return None;
-    }
-    if import.goal == Goal::Import && has_moved(view) {
-        return Some(Finding::ok("import", "Docker's swarm is kept until `meshctl import swarm --finish` or `--undo`"));
-    }
-    let option = match import.goal {
-        Goal::Import => "",
-        Goal::Undo => " --undo",
-        Goal::Finish => " --finish",
-    };
-    let found =
-        if is_paused(view, import) { "it is paused, because the swarm was restored" } else { "it is incomplete" };
-    Some(Finding::warning("import", found, format!("run `meshctl import swarm{option}`")))
 }

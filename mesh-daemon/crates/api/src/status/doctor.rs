@@ -1,66 +1,48 @@
 //! `/doctor`: runs diagnostics on all reachable nodes. A mesh extension.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
-use mesh_base::finding::{Finding, Level};
-use mesh_model::node::NodeState;
-use mesh_store::Tables;
+use mesh_base::finding::Finding;
+use mesh_diagnosis::doctor;
+use mesh_volume::Survey;
 
+use super::evidence::{flows, gather};
 use crate::ApiContext;
 use crate::http::error::Error;
+use crate::http::stale::is_stale;
+use crate::swarm::volume_survey::survey;
 
 pub(crate) async fn findings(State(api): State<Arc<ApiContext>>) -> Result<Json<Vec<Finding>>, Error> {
     let (findings, of_volumes, of_images, of_services) = tokio::join!(
         api.diagnostics.doctor(),
-        crate::swarm::volume_survey::findings(&api),
+        of_volumes(&api),
         crate::swarm::pushed_images::findings(&api),
-        super::all_services::findings(&api)
+        of_services(&api)
     );
     let mut findings = [findings?, of_volumes, Vec::from_iter(of_images), of_services].concat();
-    if let Ok(view) = api.store().map(|store| store.view()) {
-        findings.extend(crate::swarm::deployments::findings(&view));
-        findings.extend(crate::import::finding(&view));
-        name_blocked_gossip(&view, &mut findings);
-        put_causes_first(&view, &mut findings);
+    if let Ok(store) = api.store() {
+        doctor::complete(&store.view(), &mut findings);
     }
     Ok(Json(findings))
 }
 
-/// Gossip cannot tell a stopped daemon from a blocked UDP port. A daemon that has just sent its findings runs.
-fn name_blocked_gossip(view: &Tables, findings: &mut [Finding]) {
-    let has_answered = |name: &str| findings.iter().any(|it| it.node == name && it.level == Level::Ok);
-    let running = view.nodes().iter().filter(|node| has_answered(node.name()));
-    let running: BTreeSet<_> = running.filter_map(|node| Some(node.gossip_addr?.to_string())).collect();
-    for finding in findings.iter_mut().filter(|it| it.check == "7946/udp") {
-        if let Some((address, _)) =
-            finding.found.split_once(" answers no probe").filter(|(it, _)| running.contains(*it))
-        {
-            let found = format!("{address} answers no probe, although its daemon runs");
-            let blocked =
-                Finding::warning("7946/udp", found, "unless it has just joined, open the port in both directions");
-            *finding = Finding { node: finding.node.clone(), ..blocked };
-        }
+async fn of_volumes(api: &ApiContext) -> Vec<Finding> {
+    let Ok(view) = api.store().map(|store| store.view()) else { return Vec::new() };
+    let question = doctor::volumes::question(&view);
+    let found = if question.prefixes.is_empty() { Survey::default() } else { survey(api, &question).await };
+    doctor::volumes::findings(&view, &found)
+}
+
+/// A worker has none.
+async fn of_services(api: &ApiContext) -> Vec<Finding> {
+    let Ok(view) = api.view().await else { return Vec::new() };
+    if is_stale() {
+        return vec![doctor::services::without_leader(&view)];
     }
-}
-
-/// A node that is down is the cause of many other findings.
-fn put_causes_first(view: &Tables, findings: &mut [Finding]) {
-    let is_down = |name: &str| view.nodes().by_name(name).any(|node| node.status.state == NodeState::Down);
-    findings.sort_by_cached_key(|it| it.node.is_empty() || !is_down(&it.node));
-}
-
-#[cfg(test)]
-#[tokio::test]
-async fn a_node_that_is_down_comes_first() {
-    use mesh_model::node::{Node, Role};
-    let store = mesh_store::Store::local(mesh_model::clock::Clock::new(|| jiff::Timestamp::UNIX_EPOCH));
-    let mut node = Node::new(mesh_model::id::NodeId::from_u128(1), Role::Worker);
-    (node.spec.annotations.name, node.status.state) = ("dead".to_owned(), NodeState::Down);
-    store.update(|tx| tx.create(node.clone())).await.unwrap();
-    let mut findings = ["b", "", "dead", "a"].map(|node| Finding { node: node.to_owned(), ..Finding::ok("", "") });
-    put_causes_first(&store.view(), &mut findings);
-    assert_eq!(findings.map(|it| it.node), ["dead", "b", "", "a"]);
+    let witnesses = doctor::services::witnesses(&view);
+    let senders = witnesses.senders.clone();
+    let (recent, ever) = tokio::join!(gather(api, witnesses), flows(api, senders, None));
+    doctor::services::findings(&view, recent, ever, api.node.now())
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::header;
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse as _, Response};
 use mesh_deployment::condition::{self, task_count};
 use mesh_store::View;
 use prometheus_client::collector::Collector;
@@ -431,7 +431,7 @@ fn swarm(api: &ApiContext, view: &View) -> Swarm {
     // Both values come from the nodes, and the encoder does not escape them.
     let label = |text: &str| text.replace(['"', '\\', '\n'], "_");
     for (node, problem) in problems::all(api, view) {
-        swarm.problems.insert((label(&problems::name(node)), label(&problem.kind)));
+        swarm.problems.insert((label(&node.name_or_id()), label(&problem.kind)));
     }
     for node in view.nodes().iter() {
         if let Some(manager) = &node.manager {

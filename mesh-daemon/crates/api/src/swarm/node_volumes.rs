@@ -17,7 +17,6 @@ use mesh_store::{Key, Tables};
 use mesh_volume::{Registry, VolumeState};
 use tokio::time::{Instant, timeout_at};
 
-use super::problems;
 use crate::http::body;
 use crate::http::error::Error;
 use crate::http::query::Params;
@@ -89,7 +88,7 @@ fn recorded(registry: &Registry, node: &Node) -> types::NodeVolumes {
     }
     types::NodeVolumes {
         node_id: node.id.to_string(),
-        node: problems::name(node),
+        node: node.name_or_id(),
         recorded,
         ..types::NodeVolumes::default()
     }

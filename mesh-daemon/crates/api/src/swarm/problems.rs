@@ -27,13 +27,8 @@ pub(crate) fn all<'a>(api: &ApiContext, view: &'a Tables) -> Vec<(&'a Node, Prob
 pub(crate) fn warnings(api: &ApiContext, view: &Tables) -> Vec<String> {
     let (own, mut all) = (api.node.local().node_id, all(api, view));
     all.retain(|(node, problem)| Some(node.id) != own || !node.reported_problems().any(|it| it == problem));
-    let lines = all.iter().map(|(node, problem)| format!("WARNING: node {}: {}", name(node), problem.message));
+    let lines = all.iter().map(|(node, problem)| format!("WARNING: node {}: {}", node.name_or_id(), problem.message));
     let more = all.len().checked_sub(MAX_LINES).filter(|more| *more > 0);
     let more = more.map(|more| format!("WARNING: and {more} more: see `meshctl doctor`"));
     lines.take(MAX_LINES).chain(more).chain(shadowed(view.services().iter(), view)).collect()
-}
-
-/// Falls back to the id: a node that has never connected has no name.
-pub(crate) fn name(node: &Node) -> String {
-    if node.name().is_empty() { node.id.to_string() } else { node.name().to_owned() }
 }

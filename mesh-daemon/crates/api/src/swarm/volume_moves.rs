@@ -143,7 +143,7 @@ pub(crate) async fn choose(
 }
 
 fn node_name(view: &Tables, id: NodeId) -> String {
-    view.nodes().get(id).map_or_else(|| id.to_string(), |node| super::problems::name(node))
+    view.nodes().get(id).map_or_else(|| id.to_string(), |node| node.name_or_id())
 }
 
 fn to_json(view: &Tables, it: &VolumeMove) -> types::VolumeMove {

@@ -7,13 +7,11 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use futures_util::{StreamExt as _, stream};
-use mesh_base::finding::Finding;
 use mesh_control::services::sought_volumes;
 use mesh_model::id::{NodeId, ServiceId};
-use mesh_model::service::Service;
 use mesh_model::volume::FoundCopy;
 use mesh_runtime::volume_marks;
-use mesh_volume::{Question, Registry, Survey, absent_hosts};
+use mesh_volume::{Question, Survey};
 use tokio::time::{Instant, timeout_at};
 
 use super::node_volumes::{COPIES_PATH, MAX_IN_FLIGHT, ask};
@@ -77,63 +75,4 @@ pub(crate) async fn search_all(api: &ApiContext, specs: &[(ServiceId, &types::Se
     let Ok(view) = api.store().map(|store| store.view()) else { return Survey::default() };
     let prefixes = BTreeSet::from_iter(specs.iter().flat_map(|(id, spec)| sought_volumes(&view, *id, spec)));
     if prefixes.is_empty() { Survey::default() } else { survey(api, &Question { prefixes, homes: Vec::new() }).await }
-}
-
-/// Warns of copies that services do not use, of services that are split, and of moves that cannot tidy up.
-pub(crate) async fn findings(api: &ApiContext) -> Vec<Finding> {
-    let Ok(view) = api.store().map(|store| store.view()) else { return Vec::new() };
-    let waiting = || view.services().iter().filter(|service| service.spec.keeps_data());
-    let named = waiting().flat_map(|service| service.spec.data_sources()).filter(|source| !source.starts_with('/'));
-    let question = Question { prefixes: named.map(str::to_owned).collect(), homes: Vec::new() };
-    let found = if question.prefixes.is_empty() { Survey::default() } else { survey(api, &question).await };
-    let registry = Registry::new(&view);
-    let strays = waiting().flat_map(|service| strays(&registry, service, &found));
-    let splits = view.services().iter().filter_map(|service| {
-        let ((volume, other, node), name) = (registry.split(service)?, &service.spec.annotations.name);
-        let fix = "give each a volume of its own; or, to share one, compare them in `meshctl volume ls`, scale the service with the \
-                   wrong copy to 0, and give it the other with `meshctl volume choose`";
-        Some(Finding::warning("volumes", format!("{name} has another volume {volume} than {other} on node {node}"), fix))
-    });
-    let stuck = registry.open_moves().filter(|it| !it.phase.is_undecided() && !it.error.is_empty()).map(|it| {
-        let found = format!("the move of volume {} has yet to tidy up: {}", it.volumes.join(", "), it.error);
-        Finding::warning("volumes", found, "bring its nodes back, or remove one that is lost with `docker node rm`")
-    });
-    let is_in_doubt = waiting().any(|it| registry.is_held(it))
-        || view.tasks().iter().any(|it| it.restored_at.is_some() && it.keeps_data());
-    let absence = absent_hosts(&view).filter(|_| is_in_doubt).map(|hosts| {
-        let found = format!("{hosts} did not join after the recovery, and may have later data");
-        Finding::warning("volumes", found, "let each host that still exists leave and join")
-    });
-    let late = registry.late_files().map(|(volume, claim)| {
-        let (name, number, node) = (&claim.user.service, claim.user.slot, registry.hostname(volume));
-        let found = format!("{name}.{number} has left {} on node {node}: {}", volume.source, claim.notice.as_deref().unwrap_or_default());
-        let fix = format!(
-            "keep the present copy with `meshctl service update --force {name}`, or scale to 0 and return with `meshctl volume choose \
-             {name}.{number} --node {node}`"
-        );
-        Finding::warning("volumes", found, fix)
-    });
-    strays.chain(late).chain(splits).chain(stuck).chain(absence).collect()
-}
-
-fn strays(registry: &Registry, service: &Service, found: &Survey) -> Vec<Finding> {
-    let name = &service.spec.annotations.name;
-    let finding = |(node, volume)| {
-        // Only a backup says that its own copy is the later one.
-        let fix = if registry.is_held(service) {
-            format!(
-                "keep that copy, which may be later than the backup: `docker service update --force {name}` finds the last one used"
-            )
-        } else {
-            format!(
-                "see `meshctl volume ls`: remove that copy if it is outdated, or else take it with `meshctl volume choose {name} --node {node}`"
-            )
-        };
-        Finding::warning(
-            "volumes",
-            format!("{name} does not use the data that volume {volume} has on node {node}"),
-            fix,
-        )
-    };
-    registry.strays(service, found).into_iter().map(finding).collect()
 }

@@ -9,6 +9,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use mesh_control::deployments;
 use mesh_control::deployments::step::Driver;
 use mesh_deployment::planner::Change;
+use mesh_diagnosis::Remedy;
 use mesh_model::deployment::Deployment;
 use mesh_model::id::{DeploymentId, ServiceId};
 use mesh_store::{Kind, Store, Tables, WatchEvent};
@@ -16,8 +17,7 @@ use tokio::time::{Instant, interval, sleep};
 
 use crate::ApiContext;
 use crate::http::error::Error;
-use crate::status::cut_off;
-use crate::status::denial::Remedy;
+use crate::status::evidence::cut_off_warnings;
 use crate::swarm::volume_survey::search;
 
 /// The least time between two looks at a deployment that waits. A large stack gets a tenth of the time at most.
@@ -90,6 +90,6 @@ async fn advance(
     let after =
         api.apply(|tx| step.commit(tx, &|| api.node.random(), api.node.now()).map(|()| Tables::clone(tx))).await?;
     driver.warnings =
-        if step.changes_rules() { cut_off::warnings(api, view, &after, Remedy::File).await } else { Vec::new() };
+        if step.changes_rules() { cut_off_warnings(api, view, &after, Remedy::File).await } else { Vec::new() };
     Ok(true)
 }

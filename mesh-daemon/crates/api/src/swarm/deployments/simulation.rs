@@ -14,6 +14,7 @@ use mesh_base::access_rule::ALLOW_LABEL;
 use mesh_base::finding::Level;
 use mesh_control::deployments::step::Driver;
 use mesh_control::{Error, deployments};
+use mesh_diagnosis::Examined;
 use mesh_manager::Controllers;
 use mesh_model::clock::Clock;
 use mesh_model::cluster::{Cluster, Recovery};
@@ -30,7 +31,6 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, from_value, json};
 
-use crate::status::service_findings::Examined;
 use crate::types::{DeploymentState, ServiceState};
 
 const SEEDS: u64 = 60;

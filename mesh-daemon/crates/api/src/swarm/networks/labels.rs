@@ -4,13 +4,13 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use mesh_control::access_rules;
+use mesh_diagnosis::Remedy;
 use mesh_store::Tables;
 
 use super::Api;
 use crate::http::body;
 use crate::http::error::Error;
-use crate::status::cut_off;
-use crate::status::denial::Remedy;
+use crate::status::evidence::cut_off_warnings;
 use crate::types;
 
 pub(crate) async fn change(
@@ -25,6 +25,6 @@ pub(crate) async fn change(
     });
     let (doubts, before, after) = relabel.await?;
     let mut warnings = Vec::from_iter(doubts.into_iter().map(|doubt| format!("WARNING: {doubt}")));
-    warnings.extend(cut_off::warnings(&api, &before, &after, Remedy::Command).await);
+    warnings.extend(cut_off_warnings(&api, &before, &after, Remedy::Command).await);
     Ok(Json(types::Updated { warnings: Some(warnings), ..types::Updated::default() }))
 }

@@ -16,6 +16,7 @@ use mesh_control::services::auth::{self, AuthChange};
 use mesh_control::services::{self, Intent, RuleChange, Update, Updated, defaults};
 use mesh_deployment::condition::{self, task_count};
 use mesh_deployment::planner::Purpose;
+use mesh_diagnosis::Remedy;
 use mesh_model::id::ServiceId;
 use mesh_model::payload::Payload;
 use mesh_model::schedule::SCHEDULE_LABEL;
@@ -29,8 +30,7 @@ use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::http::stale::is_stale;
 use crate::local::images::registry_auth;
-use crate::status::cut_off;
-use crate::status::denial::Remedy;
+use crate::status::evidence::cut_off_warnings;
 use crate::{ApiContext, convert, types};
 
 type Api = State<Arc<ApiContext>>;
@@ -139,7 +139,7 @@ pub(crate) async fn update(
     let Updated { notices, rule_change } = api.apply(|tx| update.apply(tx, &found, now)).await?;
     let mut warnings: Vec<_> = warnings(&api, &name).into_iter().chain(notices).collect();
     if let Some(RuleChange { before, after }) = rule_change {
-        warnings.extend(cut_off::warnings(&api, &before, &after, Remedy::Command).await);
+        warnings.extend(cut_off_warnings(&api, &before, &after, Remedy::Command).await);
     }
     let warnings = Some(warnings).filter(|lines| !lines.is_empty());
     Ok(Json(types::Updated { warnings, ..types::Updated::default() }))

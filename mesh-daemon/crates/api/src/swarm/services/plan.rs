@@ -7,6 +7,7 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use mesh_control::services::{self, plan};
+use mesh_diagnosis::Remedy;
 use mesh_model::id::{NetworkId, ServiceId};
 use mesh_model::network::Network;
 use mesh_store::Tx;
@@ -14,8 +15,7 @@ use mesh_store::Tx;
 use super::Api;
 use crate::http::body;
 use crate::http::error::Error;
-use crate::status::cut_off;
-use crate::status::denial::Remedy;
+use crate::status::evidence::cut_off_warnings;
 use crate::swarm::networks;
 use crate::swarm::volume_survey::search_all;
 use crate::types;
@@ -43,7 +43,7 @@ pub(crate) async fn dry_run(State(api): Api, body: Body) -> Result<Json<types::U
         }
     }
     let mut warnings = plan::put_services(&before, &mut draft, &specs, &found, api.node.now())?;
-    warnings.extend(cut_off::warnings(&api, &before, &draft, Remedy::File).await);
+    warnings.extend(cut_off_warnings(&api, &before, &draft, Remedy::File).await);
     let mut said = BTreeSet::new();
     warnings.retain(|warning| said.insert(warning.clone()));
     Ok(Json(types::Updated { warnings: Some(warnings), ..types::Updated::default() }))

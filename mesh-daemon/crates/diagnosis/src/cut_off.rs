@@ -4,24 +4,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::slice::from_ref;
-use std::time::Duration;
 
 use mesh_base::access_rule::OUTSIDE_NAME;
 use mesh_base::finding::Finding;
 use mesh_model::id::NetworkId;
 use mesh_model::inspection::Inspections;
 use mesh_store::Tables;
-use tokio::time::timeout;
 
 use super::denial::{Denial, Remedy};
-use super::flows;
 use super::party::Party;
-use super::service_findings::{MAX_LISTED, capped, inspect, listed, nodes_of};
-use crate::ApiContext;
+use super::service_findings::{MAX_LISTED, capped, listed, nodes_of};
 use crate::types::Flow;
-
-/// A node that hangs delays the answer to a change by so long.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+use crate::{Evidence, Witnesses};
 
 /// All services and containers by name.
 pub(super) struct Parties(BTreeMap<String, Party>);
@@ -31,11 +25,11 @@ pub(super) struct Parties(BTreeMap<String, Party>);
 struct Client<'a> {
     from: &'a str,
     to: &'a str,
-    evidence: Evidence,
+    sign: Sign,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Evidence {
+enum Sign {
     /// The flow's port is both a published one and a target, and the published one has had clients.
     FlowPerhapsAtPort(u16),
     /// A flow does not tell its network.
@@ -48,7 +42,7 @@ enum Evidence {
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Obstacle {
+enum Cut {
     Removed,
     NoSharedNetwork,
     NoWayOut,
@@ -57,28 +51,45 @@ enum Obstacle {
     Rule(Denial),
 }
 
-/// Asks the nodes only if a service goes, or gets other networks, ports or rules.
-pub(crate) async fn warnings(api: &ApiContext, view: &Tables, after: &Tables, remedy: Remedy) -> Vec<String> {
-    let (before, after) = (Parties::of(view), Parties::of(after));
-    let access = |party: &Party| {
-        let rules = party.networks.chunks(1).chain([&party.networks[..]]).map(|networks| party.rule_in(networks));
-        (Vec::from_iter(rules), party.spec.networks.clone(), party.service.spec.endpoint.ports.clone())
-    };
-    let changed = Vec::from_iter(before.0.values().filter(|it| after.0.get(it.name()).map(access) != Some(access(it))));
-    if changed.is_empty() {
-        return Vec::new();
+/// A change of the store, as the clients of services see it.
+pub struct Change<'a> {
+    view: &'a Tables,
+    before: Parties,
+    after: Parties,
+}
+
+impl<'a> Change<'a> {
+    /// The change from `view` to `after`.
+    pub fn new(view: &'a Tables, after: &Tables) -> Self {
+        Self { view, before: Parties::of(view), after: Parties::of(after) }
     }
-    let (nodes, senders) =
-        (nodes_of(view, changed.iter().flat_map(|it| &it.tasks)), view.nodes().iter().cloned().collect());
-    let answers = async { tokio::join!(inspect(api, nodes), flows::collect(api, senders, None)) };
-    let unchecked = |why: &str| format!("WARNING: not checked whom this cuts off{why}: see `meshctl doctor`");
-    let Ok((inspections, ever)) = timeout(CHECK_TIMEOUT, answers).await else {
-        return vec![unchecked(", because a node is slow")];
-    };
-    let silent = Some(listed(ever.silent_nodes.into_keys())).filter(|it| !it.is_empty());
-    let findings = before.cut_by(&after, &inspections, &ever.flows, remedy).into_iter();
-    let findings = findings.map(|it| format!("WARNING: {}; {}", it.found, it.fix));
-    findings.chain(silent.map(|nodes| unchecked(&format!(" on {nodes}")))).collect()
+
+    /// None unless a service goes, or gets other networks, ports or rules.
+    pub fn witnesses(&self) -> Option<Witnesses> {
+        let access = |party: &Party| {
+            let rules = party.networks.chunks(1).chain([&party.networks[..]]).map(|networks| party.rule_in(networks));
+            (Vec::from_iter(rules), party.spec.networks.clone(), party.service.spec.endpoint.ports.clone())
+        };
+        let has_changed = |party: &&Party| self.after.0.get(party.name()).map(access) != Some(access(party));
+        let changed = Vec::from_iter(self.before.0.values().filter(has_changed));
+        (!changed.is_empty()).then(|| Witnesses {
+            inspected: nodes_of(self.view, changed.iter().flat_map(|party| &party.tasks)),
+            senders: self.view.nodes().iter().cloned().collect(),
+            seconds: None,
+        })
+    }
+
+    /// Names the clients that it cuts off. The evidence is missing if a node was too slow.
+    pub fn warnings(&self, evidence: Option<Evidence>, remedy: Remedy) -> Vec<String> {
+        let unchecked = |why: &str| format!("WARNING: not checked whom this cuts off{why}: see `meshctl doctor`");
+        let Some(Evidence { inspections, flows }) = evidence else {
+            return vec![unchecked(", because a node is slow")];
+        };
+        let silent = Some(listed(flows.silent_nodes.into_keys())).filter(|nodes| !nodes.is_empty());
+        let findings = self.before.cut_by(&self.after, &inspections, &flows.flows, remedy).into_iter();
+        let findings = findings.map(|finding| format!("WARNING: {}; {}", finding.found, finding.fix));
+        findings.chain(silent.map(|nodes| unchecked(&format!(" on {nodes}")))).collect()
+    }
 }
 
 impl Parties {
@@ -99,7 +110,7 @@ impl Parties {
     ) -> Vec<Finding> {
         findings(self.clients(inspections, ever), remedy, |client| {
             let before = self.obstacle(client);
-            let gets_through = client.is_connected() || before.as_ref().is_none_or(Obstacle::is_audit);
+            let gets_through = client.is_connected() || before.as_ref().is_none_or(Cut::is_audit);
             after
                 .obstacle(client)
                 .or_else(|| self.lost_alias(after, client))
@@ -111,9 +122,9 @@ impl Parties {
     pub(super) fn tolerated(&self, inspections: &Inspections, ever: &[Flow]) -> Vec<Finding> {
         findings(self.clients(inspections, ever), Remedy::Command, |client| {
             // An audit settles that doubt by itself.
-            let is_certain = !matches!(client.evidence, Evidence::FlowPerhapsAtPort(_));
+            let is_certain = !matches!(client.sign, Sign::FlowPerhapsAtPort(_));
             self.obstacle(client)
-                .filter(|it| it.is_audit() && is_certain || client.is_connected() && matches!(it, Obstacle::Rule(_)))
+                .filter(|it| it.is_audit() && is_certain || client.is_connected() && matches!(it, Cut::Rule(_)))
         })
     }
 
@@ -129,28 +140,24 @@ impl Parties {
             let is_published = to.published().iter().any(|it| it.published_port == flow.port);
             let is_at_port =
                 to.is_only_published(flow.port) || is_published && from.shared_networks(to).next().is_none();
-            let way = if is_at_port { Evidence::FlowAtPort(flow.port) } else { Evidence::FlowInNetwork };
+            let way = if is_at_port { Sign::FlowAtPort(flow.port) } else { Sign::FlowInNetwork };
             let is_in_doubt = is_published && !is_at_port && entered.contains(&(&flow.destination, flow.port));
             // Of a UDP flow, each refused datagram counts, and its beginning may have been dropped.
             let was_served = flow.connections > flow.refused || flow.protocol == "udp";
-            let evidence = [
+            let sign = [
                 was_served.then_some(way),
-                (was_served && is_in_doubt).then_some(Evidence::FlowPerhapsAtPort(flow.port)),
-                (flow.audited != 0).then_some(Evidence::Audit),
+                (was_served && is_in_doubt).then_some(Sign::FlowPerhapsAtPort(flow.port)),
+                (flow.audited != 0).then_some(Sign::Audit),
             ];
-            clients.extend(evidence.into_iter().flatten().map(|evidence| Client {
-                from: from.name(),
-                to: to.name(),
-                evidence,
-            }));
+            clients.extend(sign.into_iter().flatten().map(|sign| Client { from: from.name(), to: to.name(), sign }));
         }
         let owners =
             BTreeMap::from_iter(self.0.values().flat_map(|it| it.addresses().map(|address| (address, it.name()))));
         for to in self.0.values() {
             let addresses = to.serving().filter_map(|task| inspections.get(&task.id)).flat_map(|it| &it.clients);
             for key in addresses.flat_map(|address| to.networks.iter().map(|network| (network.id, *address))) {
-                let evidence = Evidence::Connection(key.0);
-                clients.extend(owners.get(&key).map(|from| Client { from, to: to.name(), evidence }));
+                let sign = Sign::Connection(key.0);
+                clients.extend(owners.get(&key).map(|from| Client { from, to: to.name(), sign }));
             }
         }
         clients
@@ -161,60 +168,59 @@ impl Parties {
         match (self.0.get(&flow.source), self.0.get(&flow.destination)) {
             _ if flow.connections == 0 => Vec::new(),
             (Some(from), _) if flow.destination == OUTSIDE_NAME => {
-                vec![Client { from: from.name(), to: OUTSIDE_NAME, evidence: Evidence::FlowToOutside }]
+                vec![Client { from: from.name(), to: OUTSIDE_NAME, sign: Sign::FlowToOutside }]
             }
             (_, Some(to)) if flow.source == OUTSIDE_NAME => {
                 let ports = to.published().into_iter().filter(|it| it.target_port == flow.port);
-                let evidence = ports.map(|it| Evidence::FlowAtPort(it.published_port));
-                evidence.map(|evidence| Client { from: OUTSIDE_NAME, to: to.name(), evidence }).collect()
+                let sign = ports.map(|it| Sign::FlowAtPort(it.published_port));
+                sign.map(|sign| Client { from: OUTSIDE_NAME, to: to.name(), sign }).collect()
             }
             _ => Vec::new(),
         }
     }
 
     /// Nothing records by which name a client calls.
-    fn lost_alias(&self, after: &Self, client: Client<'_>) -> Option<Obstacle> {
+    fn lost_alias(&self, after: &Self, client: Client<'_>) -> Option<Cut> {
         let knows = |all: &Self, alias: &str| Some(all.0.get(client.from)?.knows(all.0.get(client.to)?, alias));
         let mut aliases = self.0.get(client.to)?.spec.networks.iter().flat_map(|it| &it.aliases);
         aliases
             .find(|alias| [self, after].map(|all| knows(all, alias)) == [Some(true), Some(false)])
             .cloned()
-            .map(Obstacle::LostAlias)
+            .map(Cut::LostAlias)
     }
 
-    fn obstacle(&self, client: Client<'_>) -> Option<Obstacle> {
+    fn obstacle(&self, client: Client<'_>) -> Option<Cut> {
         let source = if client.from == OUTSIDE_NAME { None } else { Some(self.0.get(client.from)?) };
-        let shut_in = source.filter(|it| has_no_way_out(it)).map(|_| Obstacle::NoWayOut);
+        let shut_in = source.filter(|it| has_no_way_out(it)).map(|_| Cut::NoWayOut);
         let Some(to) = self.0.get(client.to) else {
-            return if client.to == OUTSIDE_NAME { shut_in } else { Some(Obstacle::Removed) };
+            return if client.to == OUTSIDE_NAME { shut_in } else { Some(Cut::Removed) };
         };
-        let denial = match client.evidence {
-            Evidence::FlowToOutside => None,
-            Evidence::Audit => Denial::on_any_way(source?, to),
-            Evidence::FlowAtPort(port) | Evidence::FlowPerhapsAtPort(port) => {
+        let denial = match client.sign {
+            Sign::FlowToOutside => None,
+            Sign::Audit => Denial::on_any_way(source?, to),
+            Sign::FlowAtPort(port) | Sign::FlowPerhapsAtPort(port) => {
                 // Port 0 is chosen later.
                 let is_open = to.service.spec.endpoint.ports.iter().any(|it| [0, port].contains(&it.published_port));
-                let closed = (!is_open && !to.is_container()).then_some(Obstacle::Unpublished(port));
-                return closed.or(shut_in).or_else(|| Denial::of(source?.name(), to, &to.networks).map(Obstacle::Rule));
+                let closed = (!is_open && !to.is_container()).then_some(Cut::Unpublished(port));
+                return closed.or(shut_in).or_else(|| Denial::of(source?.name(), to, &to.networks).map(Cut::Rule));
             }
-            Evidence::FlowInNetwork | Evidence::Connection(_) => {
-                let network =
-                    source?.shared_networks(to).min_by_key(|it| client.evidence != Evidence::Connection(it.id));
-                let Some(network) = network else { return Some(Obstacle::NoSharedNetwork) };
+            Sign::FlowInNetwork | Sign::Connection(_) => {
+                let network = source?.shared_networks(to).min_by_key(|it| client.sign != Sign::Connection(it.id));
+                let Some(network) = network else { return Some(Cut::NoSharedNetwork) };
                 Denial::of(client.from, to, from_ref(network))
             }
         };
-        denial.map(Obstacle::Rule)
+        denial.map(Cut::Rule)
     }
 }
 
 impl Client<'_> {
     fn is_connected(self) -> bool {
-        matches!(self.evidence, Evidence::Connection(_))
+        matches!(self.sign, Sign::Connection(_))
     }
 }
 
-impl Obstacle {
+impl Cut {
     fn is_audit(&self) -> bool {
         matches!(self, Self::Rule(denial) if denial.rule.is_audit)
     }
@@ -230,33 +236,29 @@ fn has_no_way_out(party: &Party) -> bool {
 fn findings(
     clients: BTreeSet<Client<'_>>,
     remedy: Remedy,
-    obstacle: impl Fn(Client<'_>) -> Option<Obstacle>,
+    obstacle: impl Fn(Client<'_>) -> Option<Cut>,
 ) -> Vec<Finding> {
     let mut stopped = BTreeMap::<_, BTreeMap<_, _>>::new();
     for (obstacle, client) in clients.into_iter().filter_map(|it| Some((obstacle(it)?, it))) {
-        let how = match client.evidence {
-            Evidence::FlowPerhapsAtPort(_) => "may have called a published port of",
-            Evidence::FlowAtPort(_) => "has called a published port of",
-            Evidence::FlowInNetwork | Evidence::FlowToOutside | Evidence::Audit => "has called",
-            Evidence::Connection(_) => "has connections open to",
+        let how = match client.sign {
+            Sign::FlowPerhapsAtPort(_) => "may have called a published port of",
+            Sign::FlowAtPort(_) => "has called a published port of",
+            Sign::FlowInNetwork | Sign::FlowToOutside | Sign::Audit => "has called",
+            Sign::Connection(_) => "has connections open to",
         };
         stopped.entry(obstacle).or_default().insert((client.from, client.to), how);
     }
     let findings = stopped.into_iter().map(|(obstacle, pairs)| {
         let calls = listed(pairs.iter().map(|((from, to), how)| format!("{from} {how} {to}")));
         let (why, fix) = match obstacle {
-            Obstacle::Removed => ("that service is removed".to_owned(), "give its clients another".to_owned()),
-            Obstacle::NoSharedNetwork => {
+            Cut::Removed => ("that service is removed".to_owned(), "give its clients another".to_owned()),
+            Cut::NoSharedNetwork => {
                 ("they no longer share a network".to_owned(), "if those calls go on, keep both in one".to_owned())
             }
-            Obstacle::NoWayOut => {
-                ("the caller has only internal networks".to_owned(), "keep one that is not".to_owned())
-            }
-            Obstacle::LostAlias(alias) => {
-                (format!("it loses the alias {alias}"), "keep that if they use it".to_owned())
-            }
-            Obstacle::Unpublished(port) => (format!("port {port} is closed"), "give its clients another".to_owned()),
-            Obstacle::Rule(denial) => {
+            Cut::NoWayOut => ("the caller has only internal networks".to_owned(), "keep one that is not".to_owned()),
+            Cut::LostAlias(alias) => (format!("it loses the alias {alias}"), "keep that if they use it".to_owned()),
+            Cut::Unpublished(port) => (format!("port {port} is closed"), "give its clients another".to_owned()),
+            Cut::Rule(denial) => {
                 let when = if denial.rule.is_audit { "such calls after the audit" } else { "further calls" };
                 let fix = denial.advice(&pairs.keys().map(|(from, _)| *from).collect(), remedy);
                 (format!("{} {} denies {when}", denial.kind, denial.owner), fix)

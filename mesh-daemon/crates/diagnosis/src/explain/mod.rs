@@ -1,4 +1,4 @@
-//! `/mesh/explain`: whether one service reaches another, step by step along the way. A mesh extension.
+//! Whether one service reaches another, step by step along the way.
 //!
 //! A step that cannot be checked is a warning, and never passes.
 
@@ -11,14 +11,14 @@ mod way;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use axum::Json;
-use axum::extract::State;
 use jiff::Timestamp;
 use mesh_base::access_rule::OUTSIDE_NAME;
 use mesh_base::finding::{Finding, Level};
+use mesh_control::Error;
 use mesh_deployment::condition::task_count;
 use mesh_model::inspection::Inspections;
 use mesh_model::node::{Node, NodeState};
+use mesh_model::problem::Problem;
 use mesh_model::service::Protocol;
 use mesh_model::task::Task;
 use mesh_store::Tables;
@@ -27,49 +27,94 @@ use self::address::nodes_called;
 use self::way::{DeadEnd, Way};
 use super::listeners::{Entrance, ports};
 use super::party::Party;
-use super::service_findings::{Examined, inspect, listed, nodes_of};
-use super::{flow_findings, flows, wrong_addresses};
-use crate::http::error::Error;
-use crate::http::query::Params;
-use crate::swarm::problems;
-use crate::{ApiContext, types};
+use super::service_findings::{Examined, listed, nodes_of};
+use super::{flow_findings, wrong_addresses};
+use crate::{Evidence, HOST_FIREWALL, MAX_SECONDS, RECENT_SECONDS, Witnesses, types};
 
 /// The source that stands for the clients of published ports.
 const OUTSIDE: &str = "outside";
 
-/// `to` is what the client resolves, and `port` what it connects to.
-pub(crate) async fn findings(State(api): State<Arc<ApiContext>>, params: Params) -> Result<Json<Vec<Finding>>, Error> {
-    let view = api.view().await?;
-    let (from, to) = (params.get("from").unwrap_or_default(), params.get("to").unwrap_or_default());
-    let port = params.get("port").map(parse_port).transpose()?;
-    let source = source(&view, from)?;
-    let callers = source.as_ref().map(|it| (it.name().to_owned(), hosts_of(&view, it.tasks.iter())));
-    let on_node = inspect(&api, nodes_called(&view, source.as_ref(), to)).await;
-    let way = match Way::find(&view, &on_node, source, to, port) {
-        Ok(way) => way.for_client(&view, from.parse().ok()),
-        Err(DeadEnd { finding: mut dead_end, is_unknown_name }) => {
-            if let Some((name, nodes)) = callers.filter(|_| is_unknown_name) {
-                let flows = flows::collect(&api, nodes, Some(flows::MAX_SECONDS)).await;
-                dead_end.level = level_of_unknown(&flows, &name, to, port).unwrap_or(dead_end.level);
+/// A connection that a user asks about.
+pub struct Connection<'a> {
+    view: &'a Tables,
+    from: &'a str,
+    to: &'a str,
+    port: Option<(Protocol, u16)>,
+    source: Option<Party>,
+}
+
+/// How far a [`Connection`] gets, by the specs alone.
+pub struct Course<'a> {
+    connection: Connection<'a>,
+    way: Result<Way, DeadEnd>,
+}
+
+impl<'a> Connection<'a> {
+    /// `to` is what the client resolves, and `port` what it connects to.
+    ///
+    /// # Errors
+    /// The source is unknown, or the port is none.
+    pub fn new(view: &'a Tables, from: &'a str, to: &'a str, port: Option<&str>) -> Result<Self, Error> {
+        let port = port.map(parse_port).transpose()?;
+        Ok(Self { view, from, to, port, source: source(view, from)? })
+    }
+
+    /// The nodes whose address it calls. Only they know which of their tasks listens there.
+    pub fn called_nodes(&self) -> Vec<Arc<Node>> {
+        nodes_called(self.view, self.source.as_ref(), self.to)
+    }
+
+    /// Follows the connection. `on_node` has the tasks of the [called nodes](Self::called_nodes).
+    pub fn follow(self, on_node: &Inspections) -> Course<'a> {
+        let way = Way::find(self.view, on_node, self.source.clone(), self.to, self.port);
+        Course { way: way.map(|way| way.for_client(self.view, self.from.parse().ok())), connection: self }
+    }
+}
+
+impl Course<'_> {
+    /// The nodes that know what has become of such connections.
+    pub fn witnesses(&self) -> Witnesses {
+        let Connection { view, source, .. } = &self.connection;
+        match &self.way {
+            Ok(way) => {
+                // The client of a published port comes in at any node.
+                let is_direct = way.source.is_some() && !matches!(way.entrance, Some(Entrance::Published { .. }));
+                Witnesses {
+                    inspected: nodes_of(view, way.destination.tasks.iter()),
+                    senders: if is_direct {
+                        hosts_of(view, way.tasks())
+                    } else {
+                        view.nodes().iter().cloned().collect()
+                    },
+                    seconds: Some(RECENT_SECONDS),
+                }
             }
-            return Ok(Json(vec![dead_end]));
+            Err(dead_end) => {
+                let callers = source.iter().filter(|_| dead_end.is_unknown_name).flat_map(|source| &source.tasks);
+                Witnesses { inspected: Vec::new(), senders: hosts_of(view, callers), seconds: Some(MAX_SECONDS) }
+            }
         }
-    };
-    let nodes = nodes_of(&view, way.tasks());
-    // The client of a published port comes in at any node.
-    let is_direct = way.source.is_some() && !matches!(way.entrance, Some(Entrance::Published { .. }));
-    let senders = if is_direct { hosts_of(&view, way.tasks()) } else { view.nodes().iter().cloned().collect() };
-    let (inspections, flows) = tokio::join!(
-        inspect(&api, nodes_of(&view, way.destination.tasks.iter())),
-        flows::collect(&api, senders, Some(flows::RECENT_SECONDS))
-    );
-    let mut findings = steps(&view, &way, &inspections, &flows, api.node.now());
-    let on_the_way = problems::all(&api, &view).into_iter().filter(|(node, _)| nodes.iter().any(|it| it.id == node.id));
-    findings.extend(on_the_way.map(|(node, problem)| Finding {
-        node: node.name().to_owned(),
-        ..Finding::warning("node", problem.message, "see `meshctl doctor`")
-    }));
-    Ok(Json(findings))
+    }
+
+    /// The steps of the way, and the `problems` of the nodes on it.
+    pub fn findings(self, evidence: &Evidence, problems: Vec<(&Node, Problem)>, now: Timestamp) -> Vec<Finding> {
+        let Connection { view, to, port, source, .. } = self.connection;
+        let way = match self.way {
+            Ok(way) => way,
+            Err(DeadEnd { finding, .. }) => {
+                let level = source.and_then(|source| level_of_unknown(&evidence.flows, source.name(), to, port));
+                return vec![Finding { level: level.unwrap_or(finding.level), ..finding }];
+            }
+        };
+        let mut findings = steps(view, &way, &evidence.inspections, &evidence.flows, now);
+        let nodes = nodes_of(view, way.tasks());
+        let on_the_way = problems.into_iter().filter(|(troubled, _)| nodes.iter().any(|node| node.id == troubled.id));
+        findings.extend(on_the_way.map(|(node, problem)| Finding {
+            node: node.name().to_owned(),
+            ..Finding::warning("node", problem.message, "see `meshctl doctor`")
+        }));
+        findings
+    }
 }
 
 /// The nodes that may have counted flows of these tasks, also of those that have ended. Without a task that runs, an absent node is not missed.
@@ -91,7 +136,7 @@ fn source(view: &Tables, from: &str) -> Result<Option<Party>, Error> {
         let names = view.services().iter().map(|it| it.spec.annotations.name.clone());
         match listed(names.filter(|name| name.ends_with(&format!("_{from}")))) {
             _ if from == OUTSIDE => Ok(None),
-            names if names.is_empty() => Err(error.into()),
+            names if names.is_empty() => Err(error),
             names => Err(Error::bad(format!("the source needs its full name: {names}"))),
         }
     })
@@ -100,7 +145,7 @@ fn source(view: &Tables, from: &str) -> Result<Option<Party>, Error> {
 /// What the source has lately made of a name of no service: it has failed to resolve it, or it reaches a host outside at that port.
 fn level_of_unknown(flows: &types::Flows, source: &str, name: &str, port: Option<(Protocol, u16)>) -> Option<Level> {
     let has_failed = |it: &types::Lookup| {
-        it.source == source && it.name.eq_ignore_ascii_case(name) && it.seconds_ago <= flows::RECENT_SECONDS
+        it.source == source && it.name.eq_ignore_ascii_case(name) && it.seconds_ago <= RECENT_SECONDS
     };
     if flows.failed_lookups.iter().any(has_failed) {
         return Some(Level::Broken);
@@ -261,7 +306,7 @@ fn drops(way: &Way, flows: &types::Flows) -> Vec<Finding> {
     };
     // A task comes to a published port as a client from outside.
     let closed = flows.flows.iter().filter(|flow| is_at_port(flow)).filter_map(flow_findings::closed_port);
-    let has_other_drops = |flow: &&types::Flow| flow.drops.keys().any(|reason| reason != flows::HOST_FIREWALL);
+    let has_other_drops = |flow: &&types::Flow| flow.drops.keys().any(|reason| reason != HOST_FIREWALL);
     let dropped = flows.flows.iter().filter(is_asked).filter(has_other_drops).take(3).map(|flow| {
         let found = format!("packets to {} were dropped in the last minute: {}", flow.port_text(), flow.drops_text());
         Finding::warning(

@@ -1,7 +1,7 @@
 //! Whom a change cuts off.
 
 use super::*;
-use crate::status::denial::Remedy;
+use crate::denial::Remedy;
 
 /// What a change of `db` is warned of. It is in `open` and `closed`, and publishes 8080.
 async fn cut_by(flow: Value, change: impl Fn(&mut Swarm)) -> String {

@@ -16,8 +16,6 @@ use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{Tables, is_current, node_matches};
 
-use super::flows::ask_each;
-use crate::ApiContext;
 use crate::types::{Condition, ServiceReason, ServiceState};
 
 pub(super) const CHECK: &str = "service";
@@ -26,9 +24,10 @@ pub(super) const CHECK: &str = "service";
 pub(super) const MAX_LISTED: usize = 8;
 
 /// A service with its condition, and what the nodes know of its tasks.
-pub(crate) struct Examined<'a> {
+pub struct Examined<'a> {
     observed: Observed<'a>,
-    pub(crate) condition: Condition,
+    /// The verdict that the findings put into words.
+    pub condition: Condition,
     pub(super) inspections: &'a Inspections,
 }
 
@@ -47,14 +46,9 @@ pub(super) fn nodes_of<'a>(view: &Tables, tasks: impl Iterator<Item = &'a Arc<Ta
     nodes.into_iter().filter_map(|node| view.nodes().get(node).cloned()).collect()
 }
 
-/// The tasks of a node that does not answer are left out.
-pub(super) async fn inspect(api: &ApiContext, nodes: Vec<Arc<Node>>) -> Inspections {
-    let answers = ask_each(nodes, |node| api.peers.inspect_tasks(node)).await;
-    answers.into_iter().filter_map(|(_, answer)| answer.ok()).flatten().collect()
-}
-
 impl<'a> Examined<'a> {
-    pub(crate) fn new(
+    /// Judges the service by `all` its tasks.
+    pub fn new(
         view: &'a Tables,
         service: &'a Service,
         all: &'a [Arc<Task>],
@@ -174,7 +168,7 @@ impl<'a> Examined<'a> {
     }
 
     /// What the condition says of its tasks. A service that works may still have a warning of what has just happened.
-    pub(crate) fn tasks(&self) -> Option<Finding> {
+    pub fn tasks(&self) -> Option<Finding> {
         let Condition { reason, running, expected, ref task_id, .. } = self.condition;
         let (name, witness) = (self.name(), self.all_tasks().find(|it| it.id.to_string() == *task_id).map(Arc::as_ref));
         let (crashes, has_run) = (self.crashes(), witness.is_none_or(|task| task.status.state != TaskState::Rejected));

@@ -1,8 +1,10 @@
 use std::collections::BTreeMap;
 
-use super::swarm::esp;
-use super::{Report, clock, subnets, tunnels};
-use crate::doctor::Level;
+use mesh_base::finding::Level;
+
+use super::nodes::clock;
+use super::probes::{Report, esp, tunnels};
+use super::swarm::subnets;
 
 /// The report of a node that received these probes, as (sender, length).
 fn report(number: u8, heard: Option<&[(u8, u32)]>) -> Report {
@@ -89,16 +91,16 @@ fn clocks_that_differ_are_reported_whichever_is_ahead() {
 
 #[tokio::test]
 async fn a_network_with_addresses_of_somebody_else_is_named() {
-    use crate::model::cluster::Cluster;
-    use crate::model::id::{ClusterId, NetworkId, NodeId};
-    use crate::model::meta::Annotations;
-    use crate::model::network::{Network, NetworkSpec, Subnet};
-    use crate::model::node::{Node, Role};
-    let cidr = |text: &str| text.parse::<crate::model::cidr::Cidr>().unwrap();
+    use mesh_model::cluster::Cluster;
+    use mesh_model::id::{ClusterId, NetworkId, NodeId};
+    use mesh_model::meta::Annotations;
+    use mesh_model::network::{Network, NetworkSpec, Subnet};
+    use mesh_model::node::{Node, Role};
+    let cidr = |text: &str| text.parse::<mesh_model::cidr::Cidr>().unwrap();
     for (way, check) in
         [("10.0.1.0/24", Some("networks")), ("10.0.0.0/8", Some("address pool")), ("192.0.2.0/24", None)]
     {
-        let store = crate::store::Store::local(crate::model::clock::Clock::new(|| jiff::Timestamp::UNIX_EPOCH));
+        let store = mesh_store::Store::local(mesh_model::clock::Clock::new(|| jiff::Timestamp::UNIX_EPOCH));
         let spec = NetworkSpec { annotations: Annotations::named("front"), ..NetworkSpec::default() };
         let subnet = cidr("10.0.1.0/24");
         let subnet = Subnet { subnet, range: None, gateway: subnet.address, reserved: Default::default() };

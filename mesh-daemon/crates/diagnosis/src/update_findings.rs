@@ -37,7 +37,8 @@ impl Examined<'_> {
         Some(self.finding(format!("{}: {what}; {cause}", self.name()), fix))
     }
 
-    pub(crate) fn update(&self) -> Option<Finding> {
+    /// What is wrong with its update.
+    pub fn update(&self) -> Option<Finding> {
         let status = self.service.update_status.as_ref()?;
         let pause = self.pause();
         let failed = self.last_crash(|task| pause.is_none() || self.is_current(task));

@@ -6,13 +6,10 @@ use std::sync::Arc;
 use mesh_base::access_rule::ALLOW_LABEL;
 use mesh_base::finding::{Finding, Level};
 use mesh_base::kinship::Kinship;
-
 use mesh_model::id::NetworkId;
 use mesh_model::inspection::Inspections;
 use mesh_model::network::Network;
-
 use mesh_model::service::{EndpointMode, Port, Protocol, PublishMode, STACK_LABEL};
-
 use mesh_model::task::Task;
 use mesh_store::Tables;
 

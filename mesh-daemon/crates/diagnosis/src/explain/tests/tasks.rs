@@ -51,7 +51,7 @@ async fn an_update_that_hangs_is_named_and_the_way_is_that_of_the_old_tasks() {
 
 #[tokio::test]
 async fn power_cuts_are_no_crash_loop() {
-    for (error, level, text) in [(mesh_runtime::Exit::LOST, Level::Ok, "1/1"), ("exit", Level::Broken, "crash loop")] {
+    for (error, level, text) in [(mesh_model::reason::LOST, Level::Ok, "1/1"), ("exit", Level::Broken, "crash loop")] {
         let mut swarm = Swarm::default();
         let mut ended = swarm.add("web", &["open"], &json!([])).task().clone();
         (ended.status.state, ended.status.err) = (TaskState::Failed, error.to_owned());

@@ -1,49 +1,48 @@
-//! Collects what the nodes know of all services, and gathers the findings of `doctor` about them.
+//! Gathers the findings about all services.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use jiff::Timestamp;
 use mesh_base::finding::{Finding, Level};
 use mesh_control::access_rules;
-use mesh_store::Key;
+use mesh_store::{Key, Tables};
 
-use super::cut_off::Parties;
-use super::earlier_calls::EarlierCalls;
-use super::explain::bans::of_tasks;
-use super::flow_findings::{LATELY, bans, closed_ports, denials, rate_limits};
-use super::service_findings::{CHECK, Examined, MAX_LISTED, capped, inspect, nodes_of};
-use super::{flows, wrong_addresses};
-use crate::ApiContext;
-use crate::http::stale::is_stale;
-use crate::types::Flow;
+use crate::cut_off::Parties;
+use crate::earlier_calls::EarlierCalls;
+use crate::explain::bans::of_tasks;
+use crate::flow_findings::{LATELY, bans, closed_ports, denials, rate_limits};
+use crate::service_findings::{CHECK, Examined, MAX_LISTED, capped, nodes_of};
+use crate::types::{Flow, Flows};
+use crate::{Evidence, RECENT_SECONDS, Witnesses, wrong_addresses};
 
-/// The findings of all services; none on a worker.
-pub(super) async fn findings(api: &ApiContext) -> Vec<Finding> {
-    let Ok(view) = api.view().await else { return Vec::new() };
-    if is_stale() {
-        let found =
-            format!("the condition of all {} is unknown: this manager reaches no leader", view.services().len());
-        return vec![Finding::warning(CHECK, found, "`meshctl ps` on a node shows what runs there")];
-    }
-    let nodes = nodes_of(&view, view.tasks().iter());
+/// The only finding about services of a manager that reaches no leader.
+pub fn without_leader(view: &Tables) -> Finding {
+    let found = format!("the condition of all {} is unknown: this manager reaches no leader", view.services().len());
+    Finding::warning(CHECK, found, "`meshctl ps` on a node shows what runs there")
+}
+
+/// The nodes that know about the services, and the recent flows.
+pub fn witnesses(view: &Tables) -> Witnesses {
     // A caller may have ended, and have been the only task of its node.
-    let senders = || view.nodes().iter().cloned().collect();
-    let (inspections, flows, ever) = tokio::join!(
-        inspect(api, nodes),
-        flows::collect(api, senders(), Some(flows::RECENT_SECONDS)),
-        flows::collect(api, senders(), None)
-    );
+    let senders = view.nodes().iter().cloned().collect();
+    Witnesses { inspected: nodes_of(view, view.tasks().iter()), senders, seconds: Some(RECENT_SECONDS) }
+}
+
+/// The findings of all services. `ever` has all flows that the nodes remember.
+pub fn findings(view: &Tables, recent: Evidence, ever: Flows, now: Timestamp) -> Vec<Finding> {
+    let Evidence { inspections, flows } = recent;
     let is_removed = |name: &str| !name.contains([':', '(']) && view.services().by_name(name).next().is_none();
     let (mut flows, mut lookups) = (flows.flows, flows.failed_lookups);
     flows.retain(|flow| !is_removed(&flow.source));
-    let mistakes = wrong_addresses::find(&view, &inspections, flows.iter(), api.node.now());
+    let mistakes = wrong_addresses::find(view, &inspections, flows.iter(), now);
     // A service that has got another one's address is not to blame for that one's clients.
     let misled = BTreeSet::from_iter(mistakes.iter().map(|mistake| mistake.flow.key()));
     let mut findings = wrong_addresses::findings(mistakes.iter());
     flows.retain(|flow| !is_removed(&flow.destination) && !misled.contains(&flow.key()));
     findings.extend(
-        [denials(&view, &flows, LATELY), bans(&flows, LATELY), rate_limits(&flows), closed_ports(&flows)].concat(),
+        [denials(view, &flows, LATELY), bans(&flows, LATELY), rate_limits(&flows), closed_ports(&flows)].concat(),
     );
-    let kept_out = of_tasks(&view, &flows).map(|(_, it)| Finding { level: Level::Warning, ..it });
+    let kept_out = of_tasks(view, &flows).map(|(_, it)| Finding { level: Level::Warning, ..it });
     findings.extend(capped(kept_out, MAX_LISTED, "see `meshctl flows --drops`"));
     let mut inward = BTreeMap::<_, Vec<_>>::new();
     for flow in &flows {
@@ -51,11 +50,11 @@ pub(super) async fn findings(api: &ApiContext) -> Vec<Finding> {
     }
     let services: BTreeMap<_, _> = view.services().iter().map(|it| (&it.spec.annotations.name, it)).collect();
     let (mut healthy, mut failed) = (0, BTreeMap::new());
-    let doubts = view.networks().iter().flat_map(|network| access_rules::network_doubts(&view, &network.spec, &[]));
+    let doubts = view.networks().iter().flat_map(|network| access_rules::network_doubts(view, &network.spec, &[]));
     findings.extend(doubts.map(|doubt| Finding::warning("rule", doubt, "")));
     for service in services.into_values() {
         let all = &Vec::from_iter(view.tasks().by_key(Key::Service(service.id)).cloned());
-        let examined = Examined::new(&view, service, all, &inspections, api.node.now());
+        let examined = Examined::new(view, service, all, &inspections, now);
         failed.extend(examined.failed_run().map(|began| (service.spec.annotations.name.as_str(), began)));
         let inward = inward.get(&service.spec.annotations.name).map_or(&[][..], Vec::as_slice);
         let own = [
@@ -69,19 +68,19 @@ pub(super) async fn findings(api: &ApiContext) -> Vec<Finding> {
             examined.spread(),
             examined.killed_processes().or_else(|| examined.killed_run()),
         ];
-        let doubts = access_rules::doubts(&view, service, &[]).into_iter();
+        let doubts = access_rules::doubts(view, service, &[]).into_iter();
         let own = own.into_iter().flatten().chain(examined.refusals(inward, LATELY));
         let own: Vec<_> = own.chain(doubts.map(|it| Finding::warning("rule", it, ""))).collect();
         healthy += usize::from(own.is_empty() && examined.condition.state.has_converged());
         findings.extend(own);
     }
-    findings.extend(Parties::of(&view).tolerated(&inspections, &ever.flows));
-    let earlier = EarlierCalls { view: &view, failed, now: api.node.now() };
+    findings.extend(Parties::of(view).tolerated(&inspections, &ever.flows));
+    let earlier = EarlierCalls { view, failed, now };
     let named = BTreeSet::from_iter(flows.iter().filter(|it| it.has_trouble()).map(Flow::key).chain(misled));
     let others = ever.flows.into_iter().filter(|it| it.has_trouble() && !named.contains(&it.key()));
     findings.extend(earlier.findings(&inspections, others.collect()));
     lookups.extend(ever.failed_lookups.into_iter().filter(|lookup| earlier.may_be_cause(lookup)));
-    findings.extend(wrong_addresses::failed_lookups(&view, &lookups));
+    findings.extend(wrong_addresses::failed_lookups(view, &lookups));
     findings.extend((healthy != 0).then(|| Finding::ok(CHECK, format!("{healthy} without a problem"))));
     findings
 }

@@ -13,7 +13,8 @@ use crate::types::Flow;
 
 /// Where the user mends a rule.
 #[derive(Clone, Copy)]
-pub(crate) enum Remedy {
+pub enum Remedy {
+    /// For a rule that is in force.
     Command,
     /// For a rule that is only planned, which a command would put in force.
     File,

@@ -1,38 +1,28 @@
-//! Cluster-wide checks, which compare node reports with each other and with the store.
+//! The checks of the swarm that need only the store.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use jiff::Timestamp;
-
-use super::{MAX_MEMBERS, Report};
-use crate::doctor::Finding;
-use crate::model::cidr::Cidr;
-use crate::model::cluster::{COPY_OF_LABEL, ESP_UDP_PORT_LABEL};
-use crate::model::id::NodeId;
-use crate::model::listener;
-use crate::model::reason::Reason;
-use crate::model::silence::Stage;
-use crate::model::state::TaskState;
-use crate::model::task::Task;
-use crate::node::manager::former_hostnames;
-use crate::store::{Key, Tables};
-
-/// This node has been fenced.
-pub(super) fn replaced(view: &Tables, own: NodeId) -> Option<Finding> {
-    let found = format!("drained, because its swarm was recovered at {}", view.nodes().get(own)?.replaced_by?);
-    let fix = "run `docker swarm leave --force`, and join there; to keep this swarm instead, shut that one down, and run \
-               `docker node update --availability active` for each node";
-    Some(Finding::broken("swarm", found, fix))
-}
+use mesh_base::finding::Finding;
+use mesh_model::cidr::Cidr;
+use mesh_model::cluster::COPY_OF_LABEL;
+use mesh_model::listener;
+use mesh_model::reason::Reason;
+use mesh_model::silence::Stage;
+use mesh_model::state::TaskState;
+use mesh_model::task::Task;
+use mesh_store::{Key, Tables};
 
 /// Hosts that have been renamed, and whose former names services still use.
 pub(super) fn renamed(view: &Tables) -> impl Iterator<Item = Finding> {
     let names = view.nodes().iter().flat_map(|node| node.former_hostnames.iter().map(move |former| (node, former)));
     names.filter_map(|(node, former)| {
-        let (users, name) =
-            (Vec::from_iter(former_hostnames::users(view, former)), &node.description.as_ref()?.hostname);
+        let users = view.services().iter().filter(|service| service.spec.task.placement.names_host(former));
+        let (users, name) = (
+            Vec::from_iter(users.map(|service| service.spec.annotations.name.as_str())),
+            &node.description.as_ref()?.hostname,
+        );
         let found =
             format!("was renamed from {former}, and constraints on that name still match it: {}", users.join(", "));
         let fix = format!("write {name} in those constraints");
@@ -179,98 +169,12 @@ pub(super) fn subnets(view: &Tables) -> Vec<Finding> {
     findings
 }
 
-/// Evaluates the VXLAN probes between all pairs. `silent` has the name and VTEP of ready nodes that sent no report.
-pub(super) fn tunnels(reports: &[Report], silent: &[(String, IpAddr)]) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    for to in reports {
-        let finding = |finding: Finding| Finding { node: to.hostname.clone(), ..finding };
-        let Some(heard) = &to.heard else {
-            let fix = "try again: its data path may still be loading, as after a join; or stop `meshctl datapath trace` there";
-            findings.push(finding(Finding::warning("tunnels", "failed to listen for VXLAN probes", fix)));
-            continue;
-        };
-        let known = reports.iter().filter(|from| from.sent_to.contains(&to.vtep));
-        let known = known.map(|from| (&from.hostname, from.vtep, from.mtu));
-        // Without a report, assume the receiver's MTU, and that a node in a small swarm probed all others.
-        let silent = silent
-            .iter()
-            .filter(|(_, vtep)| reports.len() + silent.len() <= MAX_MEMBERS && vtep.is_ipv4() == to.vtep.is_ipv4());
-        let all = known.chain(silent.map(|(name, vtep)| (name, *vtep, to.mtu)));
-        let others: Vec<_> = all.filter(|(_, vtep, _)| *vtep != to.vtep).collect();
-        let mut good = 0;
-        for (name, vtep, mtu) in &others {
-            // Plus the Ethernet header.
-            let full = mtu + 14;
-            findings.extend(match heard.get(vtep) {
-                // It may have sent none, and has a finding of its own.
-                None if reports.iter().all(|from| from.vtep != *vtep) => None,
-                None => Some(finding(Finding::broken(
-                    "tunnels",
-                    format!("no probe received from {name} ({vtep})"),
-                    "open the VXLAN port between the nodes (4789/udp, or the swarm's --data-path-port)",
-                ))),
-                Some(longest) if *longest < full => Some(finding(Finding::broken(
-                    "path mtu",
-                    format!("packets of {mtu} bytes do not arrive from {name} ({vtep})"),
-                    format!("lower the MTU of its uplink to the path MTU, or raise the path MTU to {mtu}"),
-                ))),
-                Some(_) => {
-                    good += 1;
-                    None
-                }
-            });
-        }
-        if good == others.len() && good > 0 {
-            let found = format!("full-size probes received from {}", all_others(good));
-            findings.push(finding(Finding::ok("tunnels", found)));
-        }
-    }
-    findings
-}
-
-/// As [`esp`], unless all ESP of the swarm travels to the VXLAN port, where the tunnel probes cover it.
-pub(super) fn esp_of(view: &Tables, reports: &[Report]) -> Vec<Finding> {
-    let Some(cluster) = view.cluster() else { return Vec::new() };
-    let plain = view.nodes().iter().filter(|node| !cluster.encrypt().applies(&node.vteps, &[])).count();
-    let has_pairs = plain < view.nodes().len();
-    let has_transport = cluster.spec.annotations.labels.contains_key(ESP_UDP_PORT_LABEL);
-    if has_pairs && !has_transport && plain <= 1 {
-        return Vec::new();
-    }
-    esp(reports, has_pairs && has_transport || view.networks().iter().any(|network| network.spec.is_encrypted()))
-}
-
-/// Evaluates the ESP probes. Loss is an error if an encrypted network exists, else a warning.
-pub(super) fn esp(reports: &[Report], is_used: bool) -> Vec<Finding> {
-    let of_one = |to: &Report| {
-        let heard = to.esp.as_ref()?;
-        let sends = |from: &&Report| from.esp.is_some() && from.vtep != to.vtep && from.sent_to.contains(&to.vtep);
-        let (good, lost): (Vec<_>, Vec<_>) = reports.iter().filter(sends).partition(|from| heard.contains(&from.vtep));
-        let lost: Vec<_> = lost.iter().map(|from| format!("{} ({})", from.hostname, from.vtep)).collect();
-        let found = format!("ESP probes not received from {}", lost.join(", "));
-        let (check, fix) = match to.esp_udp_port {
-            None => (
-                "protocol 50".to_owned(),
-                "allow IP protocol 50 (ESP) between the nodes, or use UDP: `meshctl swarm update --esp-udp-port 4500`"
-                    .to_owned(),
-            ),
-            Some(port) => (
-                format!("{port}/udp"),
-                format!("allow {port}/udp between the nodes, and IP protocol 50 (ESP) in the node's own firewall"),
-            ),
-        };
-        let fix = format!("networks with `--opt encrypted` require it: {fix}");
-        let finding = match (good.len(), lost.is_empty()) {
-            (0, true) => return None,
-            (good, true) => Finding::ok(&check, format!("ESP probes received from {}", all_others(good))),
-            (_, false) if is_used => Finding::broken(&check, found, fix),
-            (_, false) => Finding::warning(&check, found, fix),
-        };
-        Some(Finding { node: to.hostname.clone(), ..finding })
-    };
-    reports.iter().filter_map(of_one).collect()
-}
-
-fn all_others(count: usize) -> String {
-    if count == 1 { "the other node".to_owned() } else { format!("all {count} other nodes") }
+/// The addresses that no node is eligible for, of which the nodes know nothing.
+pub(super) fn addresses_without_nodes(view: &Tables) -> impl Iterator<Item = Finding> {
+    let all = view.cluster().into_iter().flat_map(|cluster| &cluster.floating_addresses);
+    all.filter(|floating| !view.nodes().iter().any(|node| floating.admits(node))).map(|floating| {
+        let found =
+            format!("no node meets the constraints of {}: {}", floating.address, floating.constraints.join(", "));
+        Finding::broken("floating address", found, "label a node, or run `meshctl address add` with other constraints")
+    })
 }

@@ -76,7 +76,7 @@ pub(super) fn of_interface(
 }
 
 /// The recent flows of tasks to a port whose ACL keeps their node out. The drops are counted for a client from outside, at the target port.
-pub(in crate::status) fn of_tasks<'a>(view: &Tables, flows: &'a [Flow]) -> impl Iterator<Item = (&'a Flow, Finding)> {
+pub(crate) fn of_tasks<'a>(view: &Tables, flows: &'a [Flow]) -> impl Iterator<Item = (&'a Flow, Finding)> {
     let key = |flow: &'a Flow| (&flow.destination, &flow.protocol);
     let dropping = BTreeSet::from_iter(flows.iter().filter(|it| it.drops.contains_key("NotAdmitted")).map(key));
     flows.iter().filter(move |flow| dropping.contains(&key(flow))).filter_map(|flow| {

@@ -1,0 +1,118 @@
+//! Compares the reports of the nodes with each other and with the store.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use mesh_base::finding::{Finding, Level};
+use mesh_model::id::NodeId;
+use mesh_model::node::{Node, NodeState};
+use mesh_store::Tables;
+
+use super::{probes, swarm};
+
+pub use super::probes::{MAX_MEMBERS, Report};
+
+/// Clock skew above which a warning is given. Certificates tolerate an hour.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(2);
+
+/// What has come of asking one node.
+pub struct Answer<'a> {
+    /// The node that was asked.
+    pub node: &'a Node,
+    /// Whether the node is a Raft voter.
+    pub has_vote: bool,
+    /// Its report, or why there is none.
+    pub report: Result<Report, String>,
+    /// When that arrived, by the examiner's clock.
+    pub received_at: Timestamp,
+}
+
+/// The manager that has asked.
+pub struct Examiner<'a> {
+    /// Its id.
+    pub node: NodeId,
+    /// Its host name, under which the findings about the whole swarm appear.
+    pub hostname: &'a str,
+}
+
+/// The findings about all nodes.
+pub struct Verdict {
+    /// The findings, node by node.
+    pub findings: Vec<Finding>,
+    /// Whether probes between nodes were lost, although all have answered.
+    pub has_lost_probes: bool,
+}
+
+/// Judges the nodes, the tunnels between them, and their place in the swarm.
+pub fn judge(view: &Tables, examiner: Examiner<'_>, answers: Vec<Answer<'_>>, now: Timestamp) -> Verdict {
+    let (mut findings, mut reports, mut silent) = (Vec::new(), Vec::new(), Vec::new());
+    for Answer { node, has_vote, report, received_at } in answers {
+        if let Some(problem) = node.manager_problem(|_| has_vote) {
+            let fix = "this manager cannot be elected leader; if this persists, see its daemon's log or run `docker node demote`";
+            findings.extend(named(vec![Finding::warning("manager", problem.message, fix)], node.name()));
+        }
+        match report {
+            Ok(report) => {
+                findings.extend(named(report.findings.clone(), &report.hostname));
+                if node.id != examiner.node {
+                    findings.extend(named(vec![clock(received_at, report.now)], &report.hostname));
+                }
+                reports.push(report);
+            }
+            Err(why) => {
+                findings.push(unreachable_node(node, &why));
+                // The fault being probed for may be what lost its report.
+                let is_there = node.status.state == NodeState::Ready;
+                silent.extend(node.vteps.iter().filter(|_| is_there).map(|vtep| (node.name().to_owned(), *vtep)));
+            }
+        }
+    }
+    let mut between = probes::tunnels(&reports, &silent);
+    between.extend(probes::esp_of(view, &reports));
+    let has_lost_probes = silent.is_empty() && between.iter().any(|finding| finding.level == Level::Broken);
+    findings.extend(between);
+    findings.extend(swarm::subnets(view).into_iter().chain(swarm::full_networks(view)));
+    findings.extend(swarm::addresses_without_nodes(view).chain(swarm::renamed(view)));
+    findings.extend(swarm::left_behind(view).chain(swarm::held_for_data(view)).chain(swarm::held_by_writer(view)));
+    let of_swarm = swarm::ports(view).chain(swarm::copy(view)).chain(swarm::brake(view, now));
+    findings.extend(named(of_swarm.collect(), examiner.hostname));
+    Verdict { findings, has_lost_probes }
+}
+
+/// The finding of a node that has been fenced.
+pub fn replaced(view: &Tables, own: NodeId) -> Option<Finding> {
+    let found = format!("drained, because its swarm was recovered at {}", view.nodes().get(own)?.replaced_by?);
+    let fix = "run `docker swarm leave --force`, and join there; to keep this swarm instead, shut that one down, and run \
+               `docker node update --availability active` for each node";
+    Some(Finding::broken("swarm", found, fix))
+}
+
+/// Attributes findings to a node.
+pub fn named(mut findings: Vec<Finding>, node: &str) -> Vec<Finding> {
+    findings.iter_mut().for_each(|finding| node.clone_into(&mut finding.node));
+    findings
+}
+
+fn unreachable_node(node: &Node, why: &str) -> Finding {
+    let finding = match node.status.state {
+        NodeState::Down => Finding::broken(
+            "node",
+            format!("down: {}", node.status.message),
+            "start its daemon, or run `meshctl doctor` on it to check its connection to the leader; if it is permanently lost, run `docker node rm`, for a manager after `docker node demote`",
+        ),
+        NodeState::Disconnected => {
+            Finding::broken("node", &node.status.message, "check its host, its link and its daemon's log")
+        }
+        NodeState::Ready | NodeState::Unknown => Finding::broken("node", why, "see its daemon's log"),
+    };
+    Finding { node: node.name_or_id(), ..finding }
+}
+
+pub(super) fn clock(leader: Timestamp, theirs: Timestamp) -> Finding {
+    let skew = leader.duration_since(theirs).unsigned_abs();
+    if skew <= MAX_CLOCK_SKEW {
+        return Finding::ok("clock", "in sync with the leader");
+    }
+    let found = format!("offset of {:.1} s from the leader", skew.as_secs_f64());
+    Finding::warning("clock", found, "run NTP on all nodes (chrony, systemd-timesyncd)")
+}
