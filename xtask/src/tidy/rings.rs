@@ -7,7 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The rings that stay: the crate, all modules of the ring, and the reason.
 const ALLOWED: &[(&str, &str, &str)] = &[
     ("mesh-common", "abi, addr, flow_view", "the macros of `abi` declare the types that its `Value` prints"),
-    ("mesh-daemon/crates/agent", "reach, snapshot, tunnels", "each watcher reads the snapshot that holds its findings"),
+    (
+        "mesh-daemon/crates/agent",
+        "peers::reach, peers::tunnels, snapshot",
+        "each watcher reads the snapshot that holds its findings",
+    ),
     (
         "mesh-daemon/crates/cli",
         "stack::compose::extends, stack::compose::project",

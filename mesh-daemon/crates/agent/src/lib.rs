@@ -1,73 +1,43 @@
 //! The agent: runs the tasks assigned to this node, sets up their networking and DNS, and reports their status.
 //!
-//! [`Agent::run`] keeps a session with the leader (`session`), stores the assignments (`storage`), drives each task
-//! (`worker`, `task`) and derives the data path's state (`desired`). All of this continues without managers, by
-//! gossip (`peers`, `floating`). After a
-//! restart the agent adopts the running containers and the data path.
+//! [`Agent::run`] starts the components and connects them. They continue without managers. After a restart the agent adopts the
+//! running containers and the data path.
 //!
-//! # Sessions
-//!
-//! Each agent keeps one stream to the leader. Assignments flow down in versioned batches, and statuses flow up. Versions start
-//! from the leader's term, so that acknowledgements of different leaders cannot be confused. Reconnecting restarts no task. If only
-//! followers answer, one of them forwards the stream (`detour`).
-//!
-//! - Tasks are announced as soon as they are assigned, and while their node is down, so that their own connections get replies.
-//!   They are neither balanced nor in DNS then.
-//! - A node programs its own data path before it reports a task as running.
-//! - A node fetches only the secrets and configs of its own tasks, and keeps them in memory. It saves the other assignments in
-//!   `assignments.json`.
+//! | Module | Responsibility |
+//! |---|---|
+//! | `session` | the stream to the leader, and the statuses and load that go up it |
+//! | `assignments` | what the leader has assigned, its copy on disk, and the data of secrets and configs |
+//! | `task` | one runner for each task, which drives it from its assignment to its removal |
+//! | `lifecycle` | the rules for when a task gets clients, gets its stop signal and restarts |
+//! | `container` | the container that the runtime gets for a task, and its image |
+//! | `network` | the links, addresses, ports and DNS of local tasks |
+//! | `slots` | one writer for each slot on this node |
+//! | `ledger` | which volumes and directories have files |
+//! | [`volume_moves`] | this node's part in a move of volumes |
+//! | `desired` | the state that the data path should have; pure |
+//! | `datapath` | the driver that applies that state |
+//! | `peers` | what gossip and probes say about the other nodes and the tunnels to them |
+//! | `outliers` | the local tasks that refuse or stall |
+//! | `floating` | the floating addresses |
+//! | `snapshot` | the status that the components publish for each other and for the rest of the node |
 
-mod address_status;
-mod adoption;
-mod applied_version;
-mod bridge_network;
+mod assignments;
 mod container;
 mod datapath;
 mod desired;
-mod detour;
-mod dns;
-mod encryption;
 mod floating;
-mod host;
-mod host_names;
-mod inventory;
-mod ipv6;
 mod ledger;
-mod linger;
-mod load;
-mod local_networks;
-mod loopback_proxy;
-mod lost_tasks;
-mod managers;
-mod mtu;
-mod node_report;
+mod lifecycle;
+mod network;
 mod outliers;
-mod payloads;
 mod peers;
-mod planned_stop;
-mod ports;
-mod pushed_image;
-mod reach;
-mod readiness;
-mod reporter;
-mod restart;
-mod runners;
-mod running;
 mod session;
-mod silent_hosts;
-pub mod simulated;
 mod slots;
 mod snapshot;
-mod storage;
 mod task;
-mod task_network;
 #[cfg(test)]
 mod tests;
-mod throttle;
-mod tunnels;
-mod veth;
 pub mod volume_moves;
-mod worker;
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -92,32 +62,35 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use self::adoption::Adoption;
-use self::applied_version::AppliedVersion;
+use self::assignments::payloads::{Leader, Payloads};
+use self::assignments::{Running, storage};
+use self::container::{host_names, throttle};
+use self::datapath::adoption::Adoption;
+use self::datapath::applied_version::AppliedVersion;
 use self::desired::{NodeFacts, desired};
-use self::dns::TaskDns;
 use self::floating::{Eligibility, Floating};
-use self::node_report::Broadcaster;
-use self::payloads::{Leader, Payloads};
-use self::peers::Peers;
-use self::reporter::StatusReporter;
-use self::running::Running;
-use self::session::{Session, SessionMessage};
+use self::network::dns::TaskDns;
+use self::network::veth::VethManager;
+use self::network::{bridge_network, mtu, task_network, veth};
+use self::peers::node_report::Broadcaster;
+use self::peers::{Peers, encryption, lost_tasks, tunnels};
+use self::session::reporter::StatusReporter;
+use self::session::{Session, SessionMessage, load};
+use self::task::worker::Worker;
 use self::task::{TaskContext, VethSpecs};
-use self::veth::VethManager;
-use self::worker::Worker;
 
-pub use self::address_status::{AddressStatus, HolderStatus};
+pub use self::assignments::AgentEvent;
+pub use self::assignments::simulated;
+pub use self::assignments::storage::load as load_assignments;
+pub use self::container::pushed_image::ManagerBlobs;
 pub use self::datapath::{DatapathConfig, DatapathDriver};
 pub use self::desired::{Host, Publishing, REASON_MAP_FULL, REASON_RESERVED};
+pub use self::floating::status::{AddressStatus, HolderStatus};
 pub use self::floating::{FloatingConfig, survey};
-pub use self::managers::Managers;
-pub use self::pushed_image::ManagerBlobs;
-pub use self::restart::record_stop;
-pub use self::running::AgentEvent;
+pub use self::lifecycle::restart::record_stop;
+pub use self::network::veth::{VethError, remove_links};
+pub use self::session::managers::Managers;
 pub use self::snapshot::{AgentSnapshot, MapUsage, Removal, Standing};
-pub use self::storage::load as load_assignments;
-pub use self::veth::{VethError, remove_links};
 
 /// Capacity of the queues for session messages and agent events.
 const SESSION_QUEUE: usize = 256;

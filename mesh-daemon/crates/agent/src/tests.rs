@@ -17,11 +17,11 @@ use mesh_model::task::{Task, TaskSpec, TaskStatus};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::adoption::Adoption;
-use super::payloads::{Leader, Payloads, Source};
-use super::reporter::StatusReporter;
+use super::assignments::payloads::{Leader, Payloads, Source};
+use super::assignments::storage;
+use super::datapath::adoption::Adoption;
+use super::session::reporter::StatusReporter;
 use super::snapshot::AgentSnapshot;
-use super::storage;
 
 const CONFIG: ConfigId = ConfigId::from_u128(7);
 

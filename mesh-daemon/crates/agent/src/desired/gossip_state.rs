@@ -14,7 +14,7 @@ pub(crate) struct GossipState {
     pub(crate) dead: BTreeSet<NodeId>,
     /// Those of them whose hosts do not answer either, while there is no manager.
     pub(crate) silent: BTreeSet<NodeId>,
-    /// Tasks that are [gone](crate::lost_tasks::gone) with such a host, whether there is a manager or not.
+    /// Tasks that are [gone](crate::peers::lost_tasks::gone) with such a host, whether there is a manager or not.
     pub(crate) gone: BTreeSet<TaskId>,
     /// Nodes that were dead and have not reported since.
     pub(crate) unconfirmed: BTreeSet<NodeId>,

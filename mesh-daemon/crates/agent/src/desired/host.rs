@@ -9,8 +9,8 @@ use mesh_datapath::{Desired, MAX_SERVICES};
 use mesh_model::assignment::Assignments;
 
 use super::{INGRESS_VNI, NodeFacts, firewall};
-use crate::host::Publishing;
-use crate::ipv6;
+use crate::network::host::Publishing;
+use crate::network::ipv6;
 
 /// The source that tasks see for local clients if the node has no IPv4 address: the dummy address of RFC 7600.
 const DUMMY_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 0, 8));

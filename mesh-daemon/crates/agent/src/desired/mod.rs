@@ -30,17 +30,17 @@ use mesh_model::state::TaskState;
 use serde::de::DeserializeOwned;
 use serde::de::value::StrDeserializer;
 
-use super::veth::{VethSpec, host_name};
-use super::{bridge_network, ipv6};
-use crate::encryption::Stages;
-use crate::task_network::{Readiness, TaskNetwork};
+use crate::network::task_network::{Readiness, TaskNetwork};
+use crate::network::veth::{VethSpec, host_name};
+use crate::network::{bridge_network, ipv6};
+use crate::peers::encryption::Stages;
 
 pub(super) use self::access::flow_name;
 pub(super) use self::firewall::{FirewallSubnets, firewall};
 pub(super) use self::gossip_state::GossipState;
 pub(super) use self::stale_addresses::{StaleAddresses, Upstreams};
-pub use super::host::Host;
-pub use super::host::Publishing;
+pub use crate::network::host::Host;
+pub use crate::network::host::Publishing;
 
 /// VNI of published-port traffic between nodes; below all allocated VNIs.
 pub(super) const INGRESS_VNI: u32 = 4095;

@@ -7,7 +7,7 @@ use mesh_model::assignment::Assignments;
 use mesh_model::id::TaskId;
 use mesh_model::service::{Protocol, PublishMode};
 
-use crate::task_network::TaskNetwork;
+use crate::network::task_network::TaskNetwork;
 
 pub(super) fn of_tasks(assignments: &Assignments, links: &BTreeMap<TaskId, TaskNetwork>) -> Vec<SourcePorts> {
     let of_task = |(id, linked): (&TaskId, &TaskNetwork)| {

@@ -7,7 +7,7 @@ use super::*;
 
 fn facts(vtep: &str, salt: u32) -> NodeFacts {
     NodeFacts {
-        stages: crate::encryption::Stages::new(),
+        stages: crate::peers::encryption::Stages::new(),
         stale: StaleAddresses::new(),
         node: NodeId::from_u128(1),
         vtep: vtep.parse().unwrap(),

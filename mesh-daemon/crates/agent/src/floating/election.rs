@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use mesh_model::id::NodeId;
 
-use crate::node_report::Offer;
+use crate::peers::node_report::Offer;
 
 /// A node that can hold the address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -12,11 +12,11 @@ use super::defence::Defence;
 use super::hook::Hook;
 use super::machine::{Effects, Fitness, Machine, Observation, Obstacle};
 use super::rival::{Question, Rival};
+use super::status::AddressStatus;
 use super::uplink::Uplink;
 use super::view::Others;
 use super::{FloatingConfig, LOOPBACK, Place, blocking};
-use crate::address_status::AddressStatus;
-use crate::node_report::Offer;
+use crate::peers::node_report::Offer;
 
 /// The time between two renewals of the address's lifetime.
 const RENEW_INTERVAL: Duration = Duration::from_secs(8);

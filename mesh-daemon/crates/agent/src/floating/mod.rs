@@ -12,6 +12,7 @@ mod machine;
 mod rival;
 mod services;
 mod staleness;
+pub(crate) mod status;
 mod uplink;
 mod view;
 
@@ -39,11 +40,11 @@ use self::machine::Fitness;
 use self::services::Calls;
 pub(crate) use self::services::Services;
 use self::staleness::Staleness;
+use self::status::{AddressStatus, HolderStatus};
 use self::view::View;
-use super::address_status::{AddressStatus, HolderStatus};
-use super::node_report::{Broadcaster, NodeReport, Offer, TunnelState};
-use super::snapshot::AgentSnapshot;
 use crate::desired::GossipState;
+use crate::peers::node_report::{Broadcaster, NodeReport, Offer, TunnelState};
+use crate::snapshot::AgentSnapshot;
 
 /// The time between two looks at the links.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -10,7 +10,7 @@ use mesh_model::id::NodeId;
 use tokio::time::Instant;
 
 use super::election::{Candidate, key_of};
-use crate::node_report::NodeReport;
+use crate::peers::node_report::NodeReport;
 
 /// The members, and since when each has been absent.
 #[derive(Default)]

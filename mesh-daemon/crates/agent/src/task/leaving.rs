@@ -1,4 +1,4 @@
-//! The time between the managers' order to stop a task and its signal. [`planned_stop`](crate::planned_stop) decides.
+//! The time between the managers' order to stop a task and its signal. [`planned_stop`](crate::lifecycle::planned_stop) decides.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,10 +17,10 @@ use tokio::time::Instant;
 
 use super::{NOTICE_DELAY, TaskCommand, TaskRunner};
 use crate::floating::host_ports;
-use crate::load;
+use crate::lifecycle::planned_stop::{Cover, PlannedStop, Usage, Wait};
+use crate::lifecycle::readiness::Listeners;
 use crate::outliers::links_of;
-use crate::planned_stop::{Cover, PlannedStop, Usage, Wait};
-use crate::readiness::Listeners;
+use crate::session::load;
 
 /// Maximum wait for the managers to report a stopping task as drained. Longer than their own wait for slow nodes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(12);

@@ -10,10 +10,12 @@ mod network;
 mod orphan;
 mod proxies;
 mod rehearsal;
+mod runners;
 mod running;
 mod slot;
 mod standalone;
 mod unmanaged;
+pub(crate) mod worker;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -38,17 +40,17 @@ use mesh_model::volume::Contents;
 use mesh_runtime::{Container, ContainerId, Exit, NODE_NETNS, NetworkOrder, PullPolicy, Runtime, State};
 use tokio::sync::watch;
 
-use super::bridge_network;
-use super::container::container;
 use super::ledger::Ledger;
-use super::loopback_proxy::LoopbackProxy;
-use super::payloads::Payloads;
-use super::reporter::StatusReporter;
 use super::slots::Slots;
-use super::snapshot::AgentSnapshot;
-use super::throttle::{Permit, Throttle};
-use super::veth::{VethManager, VethSpec};
-use crate::task_network::TaskNetwork;
+use crate::assignments::payloads::Payloads;
+use crate::container::container;
+use crate::container::throttle::{Permit, Throttle};
+use crate::network::bridge_network;
+use crate::network::loopback_proxy::LoopbackProxy;
+use crate::network::task_network::TaskNetwork;
+use crate::network::veth::{VethManager, VethSpec};
+use crate::session::reporter::StatusReporter;
+use crate::snapshot::AgentSnapshot;
 
 /// After this a task says that it waits for the data path.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
@@ -373,7 +375,8 @@ impl TaskRunner {
             contents = fetched => contents.map_err(rejected)?,
             end = self.until_shutdown_desired() => return Err(end),
         };
-        let host_names = super::host_names::read(node.hostname, &shared.node_addresses, &assigned.task.spec.container);
+        let host_names =
+            crate::container::host_names::read(node.hostname, &shared.node_addresses, &assigned.task.spec.container);
         let host_names = host_names.await.map_err(rejected)?;
         container(assigned, &contents, &facts, &own, space, host_names).map_err(|unfit| rejected(unfit.to_string()))
     }
@@ -386,7 +389,7 @@ impl TaskRunner {
             let (node, image) = (shared.node_addresses.node, container.spec.image.clone());
             container.pull = PullPolicy::Missing;
             container.spec.image = tokio::select! {
-                name = Box::pin(super::pushed_image::fetch(&*shared.runtime, &*shared.managers, node, &image)) => {
+                name = Box::pin(crate::container::pushed_image::fetch(&*shared.runtime, &*shared.managers, node, &image)) => {
                     name.map_err(|error| rejected(chain(&error)))?
                 }
                 end = self.until_shutdown_desired() => return Err(end),

@@ -12,11 +12,11 @@ use mesh_model::task::Task;
 use mesh_runtime::{Gate, Started, netns};
 
 use super::{TaskContext, TaskOutcome, TaskRunner};
-use crate::ipv6;
-use crate::linger::until_sent;
-use crate::ports::{self, UsedPorts};
-use crate::task_network::{Readiness, TaskNetwork};
-use crate::veth::{VethSpec, add_ipv6, egress_link, host_name, reroute};
+use crate::network::ipv6;
+use crate::network::linger::until_sent;
+use crate::network::ports::{self, UsedPorts};
+use crate::network::task_network::{Readiness, TaskNetwork};
+use crate::network::veth::{VethSpec, add_ipv6, egress_link, host_name, reroute};
 
 /// How long an engine may take to notice the exit of a process.
 const EXIT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
@@ -37,9 +37,9 @@ pub(super) enum NetworkError {
     #[error(transparent)]
     Namespace(#[from] mesh_runtime::RuntimeError),
     #[error(transparent)]
-    Listen(#[from] crate::loopback_proxy::ListenError),
+    Listen(#[from] crate::network::loopback_proxy::ListenError),
     #[error(transparent)]
-    Veth(#[from] crate::veth::VethError),
+    Veth(#[from] crate::network::veth::VethError),
 }
 
 /// Fails if a process of the host has one of the task's ports. Those of other tasks may be free by its start.

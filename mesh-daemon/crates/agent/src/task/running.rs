@@ -17,8 +17,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{NOTICE_DELAY, TaskOutcome, TaskRunner, ended, network};
-use crate::readiness::{Expected, KNOWN_PORT_TIMEOUT, Listeners, Missing, poll_interval};
-use crate::task_network::Readiness;
+use crate::lifecycle::readiness::{Expected, KNOWN_PORT_TIMEOUT, Listeners, Missing, poll_interval};
+use crate::network::task_network::Readiness;
 
 /// Maximum wait for a task to appear in the data path. A broken data path is reported elsewhere.
 const LINK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -100,7 +100,7 @@ impl TaskRunner {
         }
     }
 
-    /// Runs the [readiness](crate::readiness) check.
+    /// Runs the [readiness](crate::lifecycle::readiness) check.
     async fn until_listening(&mut self, assigned: &AssignedTask) -> Result<(), TaskOutcome> {
         let shared = Arc::clone(&self.shared);
         let Some(container) = self.container.clone() else { return Err(TaskOutcome::Gone) };

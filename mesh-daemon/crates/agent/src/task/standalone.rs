@@ -16,11 +16,11 @@ use mesh_runtime::{ContainerId, Exit, NetworkOrder, State, volume_marks};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::runners::Registration;
 use super::{START_TIMEOUT, TaskOutcome, TaskRunner, ended, orphan};
-use crate::restart::{RestartState, state_file};
-use crate::runners::Registration;
+use crate::lifecycle::restart::{RestartState, state_file};
+use crate::network::veth::host_name;
 use crate::snapshot::Request;
-use crate::veth::host_name;
 
 /// Maximum wait for the managers if the saved assignment is of an earlier run than the container.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(60);

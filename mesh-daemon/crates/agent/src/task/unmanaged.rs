@@ -15,7 +15,7 @@ use mesh_model::task::{RestartCondition, Task};
 use tokio::time::{Instant, timeout};
 
 use super::{START_TIMEOUT, TaskOutcome, TaskRunner};
-use crate::veth::host_name;
+use crate::network::veth::host_name;
 
 /// The time without a session after which a node acts by itself; longer than an election.
 const UNMANAGED_TIMEOUT: Duration = Duration::from_secs(3);

@@ -25,7 +25,7 @@ pub(super) use self::hook_schedule::HookCommand;
 use self::hook_schedule::HookSchedule;
 use super::election::{Candidate, Decision, decide, key_of};
 use super::view::Others;
-use crate::node_report::Offer;
+use crate::peers::node_report::Offer;
 
 /// A node that has just become able waits so long for the offers of the others.
 const OFFER_TIMEOUT: Duration = Duration::from_millis(500);
