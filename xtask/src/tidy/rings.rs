@@ -8,11 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 const ALLOWED: &[(&str, &str, &str)] = &[
     ("mesh-common", "abi, addr, flow_view", "the macros of `abi` declare the types that its `Value` prints"),
     (
-        "mesh-daemon/crates/agent",
-        "peers::reach, peers::tunnels, snapshot",
-        "each watcher reads the snapshot that holds its findings",
-    ),
-    (
         "mesh-daemon/crates/cli",
         "stack::compose::extends, stack::compose::project",
         "a file extends files that it loads",

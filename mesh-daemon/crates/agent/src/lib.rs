@@ -65,8 +65,10 @@ use tokio_util::sync::CancellationToken;
 use self::assignments::payloads::{Leader, Payloads};
 use self::assignments::{Running, storage};
 use self::container::{host_names, throttle};
+use self::datapath::DatapathDriver;
 use self::datapath::adoption::Adoption;
 use self::datapath::applied_version::AppliedVersion;
+use self::desired::status::publish_desired;
 use self::desired::{NodeFacts, desired};
 use self::floating::{Eligibility, Floating};
 use self::network::dns::TaskDns;
@@ -76,6 +78,7 @@ use self::peers::node_report::Broadcaster;
 use self::peers::{Peers, encryption, lost_tasks, tunnels};
 use self::session::reporter::StatusReporter;
 use self::session::{Session, SessionMessage, load};
+use self::snapshot::part::set_if_changed;
 use self::task::worker::Worker;
 use self::task::{TaskContext, VethSpecs};
 
@@ -83,14 +86,16 @@ pub use self::assignments::AgentEvent;
 pub use self::assignments::simulated;
 pub use self::assignments::storage::load as load_assignments;
 pub use self::container::pushed_image::ManagerBlobs;
-pub use self::datapath::{DatapathConfig, DatapathDriver};
+pub use self::datapath::DatapathConfig;
+pub use self::datapath::status::MapUsage;
 pub use self::desired::{Host, Publishing, REASON_MAP_FULL, REASON_RESERVED};
 pub use self::floating::status::{AddressStatus, HolderStatus};
 pub use self::floating::{FloatingConfig, survey};
 pub use self::lifecycle::restart::record_stop;
 pub use self::network::veth::{VethError, remove_links};
 pub use self::session::managers::Managers;
-pub use self::snapshot::{AgentSnapshot, MapUsage, Removal, Standing};
+pub use self::session::status::{Removal, Standing};
+pub use self::snapshot::AgentSnapshot;
 
 /// Capacity of the queues for session messages and agent events.
 const SESSION_QUEUE: usize = 256;
@@ -194,22 +199,25 @@ impl Agent {
         let (payloads, links) = (Arc::new(Payloads::new(leads)), watch::Sender::default());
         let shared = Arc::new(shared(&config, reporter.clone(), Arc::clone(&payloads), links.clone()).await?);
         let mut worker = Worker::new(shared, config.supervisor.clone()).await?;
-        let (driver, applied, mut keys_flushed) = DatapathDriver::new(config.datapath.clone(), config.snapshot.clone());
+        let (snapshot, driver) = (&config.snapshot, driver(&config));
         let (messages, mut incoming) = mpsc::channel(SESSION_QUEUE);
-        let mut applied_version = AppliedVersion::new(applied.clone());
-        let session = session(&config, reporter.clone(), applied, messages, leader);
+        let mut applied_version = AppliedVersion::new(driver.applied.subscribe());
+        let mut keys_flushed = driver.keys_flushed.subscribe();
+        let session = session(&config, reporter.clone(), &driver, messages, leader);
         let ((wanted, wants), ending) = (watch::channel(None), CancellationToken::new());
         let mut components = supervise(&config, session, driver, wants.clone(), &ending);
         let (mut peers, eligibility, mut steps) =
             start_gossip(&config, wants, links.subscribe(), &mut components, &ending);
         let ending = ending.drop_guard();
         let (mut running, saver) =
-            Running::begin(&config.state, config.node_addresses.port, config.snapshot.clone(), payloads);
+            Running::begin(&config.state, config.node_addresses.port, snapshot.assignments.writer(), payloads);
         let (mut adoption, mut upstreams) = (Adoption::new(worker.running_before()), desired::Upstreams::default());
         worker.follow(&running.assignments.tasks, false);
-        let (mut links, mut names, mut inbox) = (links.subscribe(), TaskDns::new(&config), Vec::new());
+        let (mut links, mut inbox) = (links.subscribe(), Vec::new());
+        let mut names = TaskDns::new(&config, snapshot.dns.writer());
         loop {
-            let standing = running.follow_standing(&mut worker);
+            let standing = snapshot.standing();
+            running.follow_standing(standing, &mut worker);
             let linked = links.borrow_and_update().clone();
             running.follow_restarts(&linked, &reporter, &mut worker);
             running.follow_starts(standing, &reporter, &mut worker);
@@ -228,8 +236,7 @@ impl Agent {
                 let stale = upstreams.follow(&assignments, &gossip_state, tokio::time::Instant::now());
                 let facts = NodeFacts { port, stale, ..facts(own, salt, &running.keys, stages) };
                 let (now, omitted) = desired(&assignments, &facts, &linked, &gossip_state, running.version);
-                config.snapshot.put_desired(omitted, facts.stages);
-                config.snapshot.put_reach(&gossip_state, &assignments);
+                publish_desired(&snapshot.desired.writer(), facts.stages, omitted, &gossip_state, &assignments);
                 set_if_changed(&wanted, Some(now));
             }
             stop.run_until_cancelled(tokio::time::sleep(storage::throttle_delay(&running.assignments))).await;
@@ -241,7 +248,7 @@ impl Agent {
                 // Link changes come in bursts: handle them in one pass.
                 Ok(()) = links.changed() => tokio::time::sleep(DEBOUNCE).await,
                 () = peers.changed() => {}
-                () = config.snapshot.until_standing_differs(standing) => {}
+                () = snapshot.session.until(|status| status.standing != standing) => {}
                 Ok(()) = announcement.changed() => {}
                 Ok(()) = host.changed() => {}
                 Ok(()) = firewall.changed() => {}
@@ -269,7 +276,7 @@ async fn shut_down(mut components: JoinSet<()>, mut saver: JoinSet<()>) {
     }
 }
 
-/// Starts the session, the data path driver, the load sampler, the outlier detector and image garbage collection under the supervisor.
+/// Starts the session, the data path driver, the load sampler and image garbage collection under the supervisor.
 fn supervise(
     config: &AgentConfig,
     session: Session,
@@ -278,6 +285,7 @@ fn supervise(
     ending: &CancellationToken,
 ) -> JoinSet<()> {
     let mut running = JoinSet::new();
+    let (assignments, report) = (config.snapshot.assignments.subscribe(), driver.load.clone());
     let (supervisor, stop) = (config.supervisor.clone(), ending.clone());
     running.spawn(async move {
         supervisor.supervise("the agent session", &stop, || done(session.clone().run())).await;
@@ -287,21 +295,9 @@ fn supervise(
         supervisor.supervise("the data path", &stop, || done(driver.run(wants.clone()))).await;
     });
     let (supervisor, stop, runtime) = (config.supervisor.clone(), ending.clone(), Arc::clone(&config.runtime));
-    let snapshot = config.snapshot.clone();
     running.spawn(async move {
-        supervisor
-            .supervise("the load sampler", &stop, || done(load::sample(Arc::clone(&runtime), snapshot.clone())))
-            .await;
-    });
-    let (supervisor, stop, pins) = (config.supervisor.clone(), ending.clone(), config.datapath.pins.clone());
-    let snapshot = config.snapshot.clone();
-    running.spawn(async move {
-        let survey = || {
-            let assignments = &snapshot.read().assignments;
-            outliers::replicas(assignments, |service| !desired::is_rigid(assignments, service))
-        };
-        let follow = || done(outliers::follow(pins.clone(), survey, snapshot.doubts.clone()));
-        supervisor.supervise("the outlier detector", &stop, follow).await;
+        let sample = || done(load::sample(Arc::clone(&runtime), assignments.clone(), report.clone()));
+        supervisor.supervise("the load sampler", &stop, sample).await;
     });
     let (supervisor, stop, runtime) = (config.supervisor.clone(), ending.clone(), Arc::clone(&config.runtime));
     running.spawn(async move {
@@ -310,12 +306,12 @@ fn supervise(
     running
 }
 
-/// Starts the tunnel probes, the follower of MTUs and the component for floating addresses, and returns the view of the peers, the input of that
-/// component, and the steps towards encryption that the probes have led to.
+/// Starts the tunnel probes, the outlier detector, the follower of MTUs and the component for floating addresses. Returns the view of the
+/// peers, the input of that component, and the steps towards encryption that the probes have led to.
 fn start_gossip(
     config: &AgentConfig,
     wants: watch::Receiver<Option<mesh_datapath::Desired>>,
-    links: snapshot::TaskLinks,
+    links: task_network::TaskLinks,
     components: &mut JoinSet<()>,
     ending: &CancellationToken,
 ) -> (Peers, watch::Sender<Option<Eligibility>>, watch::Receiver<encryption::Stages>) {
@@ -327,6 +323,7 @@ fn start_gossip(
         gossip: config.gossip.clone(),
         broadcaster: broadcaster.clone(),
         snapshot: config.snapshot.clone(),
+        status: config.snapshot.floating.writer(),
         eligibility: eligibility.subscribe(),
         draining: config.draining.clone(),
     };
@@ -334,25 +331,51 @@ fn start_gossip(
     components.spawn(async move {
         supervisor.supervise("the holder of floating addresses", &stop, || floating.clone().run()).await;
     });
-    let file = config.state.with_file_name(tunnels::FILE);
-    let (found, pins) = (watch::Sender::new(tunnels::load(&file)), config.datapath.pins.clone());
-    config.snapshot.put_tunnels(found.borrow().clone());
-    let peers = Peers::new(
-        own,
-        config.gossip.clone(),
-        config.draining.clone(),
-        broadcaster,
-        found.subscribe(),
-        config.snapshot.clone(),
-    );
+    let (snapshot, pins) = (&config.snapshot, &config.datapath.pins);
+    let (file, found) = (config.state.with_file_name(tunnels::FILE), snapshot.tunnels.writer());
+    found.send_replace(tunnels::load(&file));
+    let (gossip, draining) = (config.gossip.clone(), config.draining.clone());
+    let doubts = detect_outliers(config, components, ending);
+    let peers = Peers::new(own, gossip, draining, broadcaster, found.subscribe(), doubts, snapshot.peers.writer());
     components.spawn(mtu::follow(config.node_addresses.host.clone(), links.clone(), wants.clone()));
     components.spawn(lost_tasks::follow(pins.clone(), peers.endangered.subscribe(), links));
     let steps_file = config.state.with_file_name(encryption::FILE);
     let (steps, taken) = watch::channel(encryption::load(&steps_file));
-    let (snapshot, targets) = (config.snapshot.clone(), peers.targets.subscribe());
-    components
-        .spawn(tunnels::Probes { own, pins, file, steps_file, snapshot, desired: wants, targets, found, steps }.run());
+    let probes = tunnels::Probes {
+        own,
+        pins: pins.clone(),
+        file,
+        steps_file,
+        assignments: snapshot.assignments.subscribe(),
+        datapath: snapshot.datapath.subscribe(),
+        desired_status: snapshot.desired.subscribe(),
+        desired: wants,
+        targets: peers.targets.subscribe(),
+        found,
+        steps,
+    };
+    components.spawn(probes.run());
     (peers, eligibility, taken)
+}
+
+/// Starts the outlier detector, and returns its findings.
+fn detect_outliers(
+    config: &AgentConfig,
+    components: &mut JoinSet<()>,
+    ending: &CancellationToken,
+) -> watch::Receiver<outliers::Doubts> {
+    let (supervisor, stop, pins) = (config.supervisor.clone(), ending.clone(), config.datapath.pins.clone());
+    let assignments = config.snapshot.assignments.subscribe();
+    let (doubts, found) = watch::channel(outliers::Doubts::new());
+    components.spawn(async move {
+        let replicas = || {
+            let assignments = &assignments.borrow();
+            outliers::replicas(assignments, |service| !desired::is_rigid(assignments, service))
+        };
+        let follow = || done(outliers::follow(pins.clone(), replicas, doubts.clone()));
+        supervisor.supervise("the outlier detector", &stop, follow).await;
+    });
+    found
 }
 
 /// Adapts an infallible component for the supervisor.
@@ -361,29 +384,35 @@ async fn done(part: impl Future<Output = ()>) -> Result<(), Infallible> {
     Ok(())
 }
 
+fn driver(config: &AgentConfig) -> DatapathDriver {
+    DatapathDriver {
+        config: config.datapath.clone(),
+        permit: Arc::clone(&config.snapshot.datapath_permit),
+        status: config.snapshot.datapath.writer(),
+        pairs: Arc::clone(&config.snapshot.pairs),
+        load: watch::Sender::default(),
+        applied: watch::Sender::new(0),
+        keys_flushed: watch::Sender::new(None),
+    }
+}
+
 fn session(
     config: &AgentConfig,
     reporter: StatusReporter,
-    applied: watch::Receiver<u64>,
+    driver: &DatapathDriver,
     messages: mpsc::Sender<SessionMessage>,
     leader: watch::Sender<Leader>,
 ) -> Session {
-    let (managers, announcement) = (Arc::clone(&config.managers), config.announcement.clone());
-    let snapshot = config.snapshot.clone();
     Session {
-        managers,
         runtime: Some(Arc::clone(&config.runtime)),
-        announcement,
+        announcement: config.announcement.clone(),
         reporter,
-        applied,
-        messages,
+        applied: driver.applied.subscribe(),
         leader,
-        snapshot,
-        name: String::new(),
-        version: 0,
-        offer: None,
-        unknown_ca_failures: 0,
-        duplicate_refusals: 0,
+        status: config.snapshot.session.writer(),
+        assignments: config.snapshot.assignments.subscribe(),
+        load: driver.load.subscribe(),
+        ..Session::new(Arc::clone(&config.managers), messages)
     }
 }
 
@@ -394,7 +423,8 @@ async fn shared(
     payloads: Arc<Payloads>,
     links: watch::Sender<std::collections::BTreeMap<TaskId, task_network::TaskNetwork>>,
 ) -> Result<TaskContext, AgentError> {
-    config.snapshot.write(|status| status.task_links = Some(links.subscribe()));
+    let runners = config.snapshot.runners.writer();
+    runners.send_modify(|runners| runners.links = Some(links.subscribe()));
     let veths = VethManager::open().map_err(veth_error)?;
     let own = Arc::new(bridge_network::BridgeAddresses::of(veths.aliases().await.map_err(veth_error)?));
     Ok(TaskContext {
@@ -406,6 +436,7 @@ async fn shared(
         slots: slots::Slots::default(),
         ledger: ledger::Ledger::new(config.ledger.clone(), Arc::clone(&config.runtime)),
         snapshot: config.snapshot.clone(),
+        runners,
         reporter,
         clock: config.clock.clone(),
         announcement: config.announcement.clone(),
@@ -433,11 +464,6 @@ async fn collect_images(runtime: Arc<dyn Runtime>) {
             Err(error) => tracing::warn!(error = chain(&error), "image garbage collection failed"),
         }
     }
-}
-
-/// Publishes a value if it changed.
-fn set_if_changed<T: PartialEq>(sender: &watch::Sender<T>, now: T) {
-    sender.send_if_modified(|value| std::mem::replace(value, now) != *value);
 }
 
 fn facts(
@@ -482,9 +508,9 @@ fn veth_specs(config: &AgentConfig, own: Arc<bridge_network::BridgeAddresses>) -
     let (snapshot, node_addresses, salt) =
         (config.snapshot.clone(), config.node_addresses.clone(), config.announcement.borrow().salt);
     Box::new(move |assigned, addresses| {
-        let stages = encryption::stages(&snapshot.read().assignments, node_addresses.node, &encryption::Stages::new());
+        let stages = encryption::stages(&snapshot.assignments.read(), node_addresses.node, &encryption::Stages::new());
         let facts = facts(&node_addresses, salt, &[], stages);
-        let mut all = desired::veth_specs(assigned, &snapshot.read().assignments, &facts)?;
+        let mut all = desired::veth_specs(assigned, &snapshot.assignments.read(), &facts)?;
         if let Some(number) = assigned.task.bridge_link().filter(|_| !addresses.is_empty()) {
             let task = assigned.task.id;
             let (mac, alias) = (task.mac(number), own.alias(&veth::host_name(task, number)));

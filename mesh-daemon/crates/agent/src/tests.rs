@@ -113,14 +113,12 @@ async fn assignments_are_saved_without_secrets_and_a_torn_file_is_only_lost() {
     fs::write(&path, stored).unwrap();
     let assignments = storage::load(&path).unwrap();
     assert_eq!((assignments.networks.len(), assignments.members.len(), assignments.tasks.len()), (3, 2, 2));
-    let snapshot = AgentSnapshot::default();
     let mut sent = assignments.clone();
     let login = Some(Payload(b"{\"password\":\"hunter2\"}".to_vec()));
     sent.tasks.values_mut().for_each(|assigned| assigned.task.spec.registry_auth.clone_from(&login));
-    snapshot.put_assignments(&sent);
     let (changed, changes) = watch::channel(());
     drop(changed);
-    storage::save_on_change(path.clone(), snapshot, changes).await;
+    storage::save_on_change(path.clone(), watch::channel(sent).1, changes).await;
     let kept = fs::read_to_string(&path).unwrap();
     assert!(!kept.contains("dG9wIHNlY3JldA=="));
     assert_eq!(storage::load(&path).unwrap(), assignments);
@@ -351,7 +349,8 @@ fn a_drain_waits_while_the_only_other_task_of_a_service_is_starting() {
     for (others_starting, waits) in [(&[][..], false), (&[true], true), (&[false], false), (&[true, false], false)] {
         let all = (1..).zip([false].iter().chain(others_starting)).map(|(number, starts)| backend(number, *starts));
         let snapshot = AgentSnapshot::default();
-        snapshot.put_assignments(&Assignments { backends: all.map(|it| (it.id, it)).collect(), ..Default::default() });
+        let backends = all.map(|backend| (backend.id, backend)).collect();
+        snapshot.assignments.writer().send_replace(Assignments { backends, ..Default::default() });
         let is_done = snapshot.until_others_serve(NodeId::from_u128(1)).now_or_never().is_some();
         assert_eq!(!is_done, waits, "{others_starting:?}");
     }

@@ -23,7 +23,7 @@ use self::payloads::Payloads;
 use crate::network::task_network::TaskNetwork;
 use crate::session::SessionMessage;
 use crate::session::reporter::StatusReporter;
-use crate::snapshot::{AgentSnapshot, Standing};
+use crate::session::status::Standing;
 use crate::task::worker::Worker;
 
 /// An event from the agent to the rest of the node.
@@ -60,7 +60,8 @@ pub(super) struct Running {
     pub(super) port: Option<u16>,
     /// The swarm's keys. Empty until the managers send them.
     pub(super) keys: Vec<SharedKey>,
-    snapshot: AgentSnapshot,
+    /// The copy of `assignments` that the other components read.
+    published: watch::Sender<Assignments>,
 }
 
 impl Running {
@@ -69,17 +70,17 @@ impl Running {
     pub(super) fn begin(
         state: &Path,
         port: Option<u16>,
-        snapshot: AgentSnapshot,
+        published: watch::Sender<Assignments>,
         payloads: Arc<Payloads>,
     ) -> (Self, JoinSet<()>) {
         let assignments = storage::load(state).unwrap_or_else(|error| {
             tracing::warn!(error = chain(&error), "failed to load saved assignments; waiting for the managers");
             Assignments::default()
         });
-        snapshot.put_assignments(&assignments);
+        published.send_modify(|copy| copy.follow(&assignments));
         let (changed, changes) = watch::channel(());
         let mut saver = JoinSet::new();
-        saver.spawn(storage::save_on_change(state.to_owned(), snapshot.clone(), changes));
+        saver.spawn(storage::save_on_change(state.to_owned(), published.subscribe(), changes));
         let running = Self {
             assignments,
             coming: None,
@@ -91,7 +92,7 @@ impl Running {
             version: 0,
             port,
             keys: Vec::new(),
-            snapshot,
+            published,
         };
         (running, saver)
     }
@@ -109,14 +110,12 @@ impl Running {
     }
 
     /// Gives up all tasks if the node is dismissed.
-    pub(super) fn follow_standing(&mut self, worker: &mut Worker) -> Standing {
-        let standing = self.snapshot.standing();
+    pub(super) fn follow_standing(&mut self, standing: Standing, worker: &mut Worker) {
         if standing.is_dismissed && !(self.fresh && self.assignments.tasks.is_empty()) {
             self.assignments.tasks.clear();
             self.fresh = true;
             self.apply(worker);
         }
-        standing
     }
 
     /// Notes the processes of tasks that this node has restarted. The port holder watches those of the saved assignments.
@@ -161,7 +160,7 @@ impl Running {
 
     fn apply(&mut self, worker: &mut Worker) {
         self.payloads.follow(&self.assignments.tasks);
-        self.snapshot.put_assignments(&self.assignments);
+        self.published.send_modify(|copy| copy.follow(&self.assignments));
         worker.follow(&self.assignments.tasks, self.fresh);
         self.changed.send_replace(());
     }

@@ -7,31 +7,23 @@ use mesh_model::state::TaskState;
 use mesh_model::task::TaskStatus;
 use tokio::sync::{mpsc, watch};
 
+use crate::SESSION_QUEUE;
 use crate::session::managers::Managers;
 use crate::session::reporter::StatusReporter;
 use crate::session::{Session, SessionMessage};
-use crate::{AgentSnapshot, SESSION_QUEUE};
 
 /// Runs until dropped, forwarding the node records that the leader sends.
 pub async fn run(managers: Arc<dyn Managers>, announcement: Announcement, own: mpsc::Sender<NodeRecord>) {
     let (reporter, announcement, applied) =
         (StatusReporter::default(), watch::Sender::new(announcement), watch::Sender::new(0));
     let (messages, mut incoming) = mpsc::channel(SESSION_QUEUE);
-    let snapshot = AgentSnapshot::default();
+    let published = watch::Sender::<Assignments>::default();
     let session = Session {
-        managers,
-        runtime: None,
         announcement: announcement.subscribe(),
         reporter: reporter.clone(),
         applied: applied.subscribe(),
-        messages,
-        leader: watch::Sender::new(None),
-        snapshot: snapshot.clone(),
-        unknown_ca_failures: 0,
-        duplicate_refusals: 0,
-        name: String::new(),
-        version: 0,
-        offer: None,
+        assignments: published.subscribe(),
+        ..Session::new(managers, messages)
     };
     let apply = async {
         let mut assignments = Assignments::default();
@@ -40,7 +32,7 @@ pub async fn run(managers: Arc<dyn Managers>, announcement: Announcement, own: m
                 SessionMessage::Reset => assignments = Assignments::default(),
                 SessionMessage::Change(version, batch, _) => {
                     assignments.apply(batch);
-                    snapshot.put_assignments(&assignments);
+                    published.send_modify(|copy| copy.follow(&assignments));
                     for task in assignments.tasks.values().map(|assigned| &assigned.task) {
                         let state = task.desired_state.min(TaskState::Shutdown);
                         if task.status.state < state {

@@ -16,8 +16,6 @@ use mesh_model::assignment::{Assignments, Batch, Item, ItemKey};
 use serde::Deserialize as _;
 use tokio::sync::watch;
 
-use crate::snapshot::AgentSnapshot;
-
 /// Minimum time between writes.
 const SAVE_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay after a failed write.
@@ -89,13 +87,17 @@ pub(crate) fn save(path: &Path, assignments: Assignments, before: Option<Written
 }
 
 /// Saves the assignments now and on every change, until the sender is dropped.
-pub(crate) async fn save_on_change(path: PathBuf, snapshot: AgentSnapshot, mut changed: watch::Receiver<()>) {
+pub(crate) async fn save_on_change(
+    path: PathBuf,
+    latest: watch::Receiver<Assignments>,
+    mut changed: watch::Receiver<()>,
+) {
     // A file written by an older version may contain secrets.
     changed.mark_changed();
     let (mut last_error, mut written) = (None, None);
     loop {
         let is_last = changed.changed().await.is_err();
-        let (path, assignments, before) = (path.clone(), snapshot.assignments(), written.take());
+        let (path, assignments, before) = (path.clone(), latest.borrow().clone(), written.take());
         let pause = SAVE_INTERVAL.max(4 * throttle_delay(&assignments));
         // A slow disk must not block tasks.
         let saved = tokio::task::spawn_blocking(move || save(&path, assignments, before)).await;

@@ -2,23 +2,28 @@
 
 pub(crate) mod adoption;
 pub(crate) mod applied_version;
+pub(crate) mod status;
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use mesh_base::report::chain;
 use mesh_datapath::attach::AttachOptions;
 use mesh_datapath::desired::PortRange;
+use mesh_datapath::pair_history::PairHistory;
 use mesh_datapath::reconcile::{Datapath, DatapathError};
 use mesh_datapath::{Desired, Pins};
+use mesh_model::autoscale::LoadReport;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use self::status::DatapathStatus;
 use crate::session::load::Traffic;
-use crate::snapshot::AgentSnapshot;
+use crate::snapshot::part::set_field;
 
 /// Reconcile interval without changes: interfaces and neighbours may have changed in the kernel.
 const RESYNC_INTERVAL: Duration = Duration::from_millis(500);
@@ -40,23 +45,21 @@ pub struct DatapathConfig {
 }
 
 /// Drives the data path of this node.
-pub struct DatapathDriver {
-    config: DatapathConfig,
-    snapshot: AgentSnapshot,
-    applied: watch::Sender<u64>,
-    keys_flushed: watch::Sender<Option<NonZeroU32>>,
+pub(super) struct DatapathDriver {
+    pub(super) config: DatapathConfig,
+    /// Held while the driver runs, because its thread can outlive its agent in a long system call.
+    pub(super) permit: Arc<tokio::sync::Mutex<()>>,
+    pub(super) status: watch::Sender<DatapathStatus>,
+    pub(super) pairs: Arc<parking_lot::Mutex<PairHistory>>,
+    /// The next load report, to which the driver adds the demand for services that may sleep.
+    pub(super) load: watch::Sender<LoadReport>,
+    /// The version of the assignments that the data path has applied.
+    pub(super) applied: watch::Sender<u64>,
+    /// The salt whose IPsec keys another program has flushed.
+    pub(super) keys_flushed: watch::Sender<Option<NonZeroU32>>,
 }
 
 impl DatapathDriver {
-    /// Also returns receivers for the applied version, and for the salt whose IPsec keys another program flushed.
-    pub(super) fn new(
-        config: DatapathConfig,
-        snapshot: AgentSnapshot,
-    ) -> (Self, watch::Receiver<u64>, watch::Receiver<Option<NonZeroU32>>) {
-        let ((applied, version), (keys_flushed, salt)) = (watch::channel(0), watch::channel(None));
-        (Self { config, snapshot, applied, keys_flushed }, version, salt)
-    }
-
     async fn start(
         &self,
         desired: &Desired,
@@ -75,7 +78,7 @@ impl DatapathDriver {
     }
 
     fn sample_pairs(&self, datapath: Option<&mut Datapath>, desired: &Desired) -> Result<(), DatapathError> {
-        let mut history = self.snapshot.pairs.lock();
+        let mut history = self.pairs.lock();
         history.learn(&desired.access);
         Ok(datapath.map_or(Ok(()), |datapath| datapath.sample_pairs(&mut history))?)
     }
@@ -85,10 +88,10 @@ impl DatapathDriver {
         let mut counts = BTreeMap::new();
         if !desired.access.sleepers.is_empty() {
             counts = datapath.packets_to_sleepers(desired);
-            self.snapshot.pairs.lock().add_flows(&mut counts);
+            self.pairs.lock().add_flows(&mut counts);
         }
         let (used, awaited) = (traffic.used(counts), datapath.sleepers.awaited(desired));
-        self.snapshot.load.send_if_modified(|report| {
+        self.load.send_if_modified(|report| {
             let is_urgent = !awaited.is_subset(&report.awaited);
             (report.used, report.awaited) = (used, awaited);
             is_urgent
@@ -97,7 +100,7 @@ impl DatapathDriver {
 
     /// Reconciles until the sender of the desired state is dropped.
     pub(super) async fn run(&self, mut wanted: watch::Receiver<Option<Desired>>) {
-        let _permit = self.snapshot.datapath.lock().await;
+        let _permit = self.permit.lock().await;
         let mut datapath: Option<Datapath> = None;
         let (mut last_error, mut failures, mut traffic) = (String::new(), 0_u32, Traffic::default());
         loop {
@@ -116,11 +119,12 @@ impl DatapathDriver {
                 datapath.iter().for_each(|datapath| self.report_demand(datapath, &desired, &mut traffic));
                 let keys_flushed = datapath.as_ref().and_then(Datapath::keys_flushed);
                 self.keys_flushed.send_if_modified(|was| std::mem::replace(was, keys_flushed) != keys_flushed);
-                self.snapshot.put_map_usage(datapath.as_ref().map(Datapath::usage).unwrap_or_default());
-                self.snapshot.put_path_mtu(datapath.as_ref().and_then(Datapath::path_mtu));
+                let usage = datapath.as_ref().map(Datapath::usage).unwrap_or_default();
+                set_field(&self.status, |status| &mut status.map_usage, usage);
+                set_field(&self.status, |status| &mut status.path_mtu, datapath.as_ref().and_then(Datapath::path_mtu));
                 failures = if done.is_ok() { 0 } else { failures.saturating_add(1) };
                 let persistent = done.as_ref().err().filter(|_| failures >= MAX_FAILURES);
-                self.snapshot.put_datapath_failure(persistent.map(|error| chain(error)));
+                set_field(&self.status, |status| &mut status.failure, persistent.map(|error| chain(error)));
                 match done {
                     Ok(()) => {
                         last_error.clear();
@@ -130,8 +134,9 @@ impl DatapathDriver {
                         let egress =
                             desired.node.egress.into_iter().find(|rules| rules.links.is_none()).unwrap_or_default();
                         let firewall = [[desired.node.ban, desired.node.admit], [egress.ban, egress.admit]];
-                        self.snapshot.put_served(desired.node.floating);
-                        self.snapshot.put_applied(links.collect(), firewall);
+                        set_field(&self.status, |status| &mut status.served, desired.node.floating);
+                        set_field(&self.status, |status| &mut status.linked, Some(links.collect()));
+                        set_field(&self.status, |status| &mut status.firewall, Some(firewall));
                         // Notify even if unchanged: a new session has not reported this version yet.
                         self.applied.send_replace(desired.version);
                     }

@@ -9,6 +9,7 @@ mod gossip_state;
 mod host;
 mod source_ports;
 mod stale_addresses;
+pub(crate) mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

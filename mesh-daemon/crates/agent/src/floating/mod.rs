@@ -40,11 +40,12 @@ use self::machine::Fitness;
 use self::services::Calls;
 pub(crate) use self::services::Services;
 use self::staleness::Staleness;
-use self::status::{AddressStatus, HolderStatus};
+use self::status::{AddressStatus, FloatingStatus, HolderStatus};
 use self::view::View;
 use crate::desired::GossipState;
 use crate::peers::node_report::{Broadcaster, NodeReport, Offer, TunnelState};
 use crate::snapshot::AgentSnapshot;
+use crate::snapshot::part::set_field;
 
 /// The time between two looks at the links.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -112,6 +113,7 @@ pub(super) struct Floating {
     pub(super) gossip: gossip::Handle,
     pub(super) broadcaster: Broadcaster,
     pub(super) snapshot: AgentSnapshot,
+    pub(super) status: watch::Sender<FloatingStatus>,
     /// None until the node has assignments.
     pub(super) eligibility: watch::Receiver<Option<Eligibility>>,
     /// Whether the user is draining this node.
@@ -133,9 +135,9 @@ impl Floating {
                 let has_ports = eligibility.host_ports == HostPorts::Served;
                 let start_time = if has_ports { ASSIGNMENT_TIMEOUT } else { HOST_PORT_TIMEOUT };
                 is_starting = active_since.is_some_and(|since| since.elapsed() < start_time);
-                self.snapshot.put_starting(is_starting && !has_ports);
+                set_field(&self.status, |status| &mut status.is_starting, is_starting && !has_ports);
                 let lacks_port = losses.follow(eligibility.host_ports, Instant::now());
-                let is_unmanaged = self.snapshot.is_disconnected_for(staleness::REPORT_DELAY);
+                let is_unmanaged = self.snapshot.session.read().is_disconnected_for(staleness::REPORT_DELAY);
                 let is_stale =
                     staleness.follow(is_unmanaged && view.has_managed_node() && !eligibility.is_irreplaceable);
                 let own =
@@ -171,7 +173,7 @@ impl Floating {
         view.follow(eligibility.nodes.values().flatten().copied().filter(|node| *node != self.own));
         let fitness = self.fitness(fitness, eligibility, view);
         let (provided, is_isolated) =
-            (&eligibility.provided, self.snapshot.read().tunnels.own == TunnelState::Isolated);
+            (&eligibility.provided, self.snapshot.tunnels.read().own == TunnelState::Isolated);
         let is_better = |other: &NodeReport| {
             let ports = other.host_ports();
             provided.is_exceeded_by(&ports)
@@ -194,11 +196,12 @@ impl Floating {
             };
             if let Some(place) = places.remove(&address) {
                 let holder = holders.entry(address).or_insert_with(|| Holder::new(address, self.own, &self.config));
+                let is_served = self.snapshot.datapath.read().served.contains(&address);
                 let situation = Situation {
                     place,
                     others: &others,
                     fitness: Fitness { is_surpassed: view.fit(&others).any(is_better), ..fitness },
-                    is_served: self.snapshot.serves(address),
+                    is_served,
                     generation: self.gossip.generation(),
                     silence: self.gossip.silence(),
                 };
@@ -214,7 +217,7 @@ impl Floating {
             }
             statuses.push(status);
         }
-        self.snapshot.put_addresses(statuses);
+        set_field(&self.status, |status| &mut status.addresses, statuses);
         Ok(offers)
     }
 

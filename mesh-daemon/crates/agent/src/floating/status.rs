@@ -5,6 +5,15 @@ use mesh_datapath::floating::Link;
 use mesh_model::floating::HookState;
 use mesh_model::id::NodeId;
 
+/// What this node knows of the floating addresses.
+#[derive(Clone, Default)]
+pub(crate) struct FloatingStatus {
+    /// The addresses that any node is eligible for.
+    pub(crate) addresses: Vec<AddressStatus>,
+    /// Whether the node has just become active, and a port in host mode has no task yet.
+    pub(crate) is_starting: bool,
+}
+
 /// A floating address as this node sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddressStatus {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mesh_base::cidr::Cidr;
@@ -22,13 +22,14 @@ use mesh_model::service::{EndpointMode, STACK_LABEL};
 use mesh_model::task::{NetworkAttachment, Task};
 use mesh_runtime::netns;
 use rand::SeedableRng as _;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::task_network::TaskNetwork;
+use crate::AgentConfig;
 use crate::container::custom_nameservers;
 use crate::desired::{GossipState, flow_name};
-use crate::{AgentConfig, AgentSnapshot};
 
 /// Poll interval while the data path loads.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -54,6 +55,14 @@ enum Record {
 type Records = BTreeMap<(NetworkKey, u128), Record>;
 type Networks = BTreeMap<NetworkKey, (String, Vec<Cidr>)>;
 
+/// What the rest of the node can ask the resolvers.
+#[derive(Clone, Default)]
+pub(crate) struct DnsStatus {
+    pub(crate) resolver: Weak<Resolver>,
+    /// The resolvers of local tasks, by the name that flows have for them.
+    pub(crate) views: BTreeMap<String, Vec<Arc<View>>>,
+}
+
 /// The DNS zone and the resolvers of local tasks.
 pub(crate) struct TaskDns {
     zone: Arc<Zone>,
@@ -67,15 +76,15 @@ pub(crate) struct TaskDns {
     socket_store: SocketStore,
     pins: Pins,
     supervisor: Supervisor,
-    snapshot: AgentSnapshot,
+    status: watch::Sender<DnsStatus>,
 }
 
 impl TaskDns {
-    pub(crate) fn new(config: &AgentConfig) -> Self {
+    pub(crate) fn new(config: &AgentConfig, status: watch::Sender<DnsStatus>) -> Self {
         let zone = Arc::new(Zone::default());
         let rng = rand::rngs::StdRng::from_rng(&mut rand::rng());
         let resolver = Arc::new(Resolver::new(Arc::clone(&zone), Forwarder::following(dns::RESOLV_CONF.into()), rng));
-        config.snapshot.put_resolver(&resolver);
+        status.send_modify(|status| status.resolver = Arc::downgrade(&resolver));
         Self {
             zone,
             resolver,
@@ -87,7 +96,7 @@ impl TaskDns {
             socket_store: config.resolvers.clone(),
             pins: config.datapath.pins.clone(),
             supervisor: config.supervisor.clone(),
-            snapshot: config.snapshot.clone(),
+            status,
         }
     }
 
@@ -140,7 +149,8 @@ impl TaskDns {
             self.socket_store.forget(task.to_u128());
         }
         while self.servers.try_join_next().is_some() {}
-        *self.snapshot.views.lock() = self.views_by_client(assignments);
+        let views = self.views_by_client(assignments);
+        self.status.send_modify(|status| status.views = views);
     }
 
     fn views_by_client(&self, assignments: &Assignments) -> BTreeMap<String, Vec<Arc<View>>> {

@@ -1,9 +1,15 @@
 //! What a task's runner tells the rest of the agent about its links.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use mesh_base::cidr::Cidr;
+use mesh_model::id::TaskId;
 use mesh_model::service::Port;
+use tokio::sync::watch;
+
+/// The attached tasks.
+pub(crate) type TaskLinks = watch::Receiver<BTreeMap<TaskId, TaskNetwork>>;
 
 /// The network state of an attached task.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -25,9 +25,8 @@ use self::silent_hosts::SilentHosts;
 use self::tunnels::{Targets, Tunnels};
 use super::desired::GossipState;
 use super::outliers::{Doubt, Doubts};
-use super::set_if_changed;
 use crate::network::task_network::{Readiness, TaskNetwork};
-use crate::snapshot::AgentSnapshot;
+use crate::snapshot::part::set_if_changed;
 
 /// The time that peers have to answer a daemon which has started without a manager.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -35,6 +34,15 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// By this time after its start, a leader has marked the nodes down that have not registered.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(35);
+
+/// What follows for the local tasks from the reports of all nodes.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(super) struct PeerStatus {
+    /// The local tasks that are sick, once the rule of ejection has been applied.
+    pub(super) sick: BTreeMap<TaskId, Sickness>,
+    /// See [`GossipState::lacks_substitution`].
+    pub(super) lacks_substitution: bool,
+}
 
 /// This node's view of the others.
 pub(super) struct Peers {
@@ -59,7 +67,7 @@ pub(super) struct Peers {
     pub(super) targets: watch::Sender<Targets>,
     tunnels: watch::Receiver<Tunnels>,
     doubts: watch::Receiver<Doubts>,
-    snapshot: AgentSnapshot,
+    status: watch::Sender<PeerStatus>,
     /// The time of the last pass.
     followed_at: Instant,
 }
@@ -71,7 +79,8 @@ impl Peers {
         draining: watch::Receiver<bool>,
         broadcaster: Broadcaster,
         tunnels: watch::Receiver<Tunnels>,
-        snapshot: AgentSnapshot,
+        doubts: watch::Receiver<Doubts>,
+        status: watch::Sender<PeerStatus>,
     ) -> Self {
         let (members, started_at) = (gossip.members(), Instant::now());
         Self {
@@ -90,8 +99,8 @@ impl Peers {
             endangered: watch::Sender::default(),
             targets: watch::Sender::default(),
             tunnels,
-            doubts: snapshot.doubts.subscribe(),
-            snapshot,
+            doubts,
+            status,
             followed_at: started_at,
         }
     }
@@ -193,8 +202,8 @@ impl Peers {
             Doubt::Sick(ailment) => Some((task, Sickness { ailment, is_ejected: ejected.contains(&task) })),
             Doubt::Suspect => None,
         };
-        set_if_changed(&self.snapshot.sick, doubts.into_iter().filter_map(sickness).collect());
-        self.snapshot.put_lacks_substitution(state.lacks_substitution);
+        let sick = doubts.into_iter().filter_map(sickness).collect();
+        set_if_changed(&self.status, PeerStatus { sick, lacks_substitution: state.lacks_substitution });
     }
 
     /// Waits until [`Self::follow`] may give another result.

@@ -20,8 +20,9 @@ use tokio::sync::watch;
 
 use super::encryption::{self, Stages};
 use super::node_report::TunnelState;
+use crate::datapath::status::DatapathStatus;
 use crate::desired::INGRESS_VNI;
-use crate::snapshot::AgentSnapshot;
+use crate::desired::status::DesiredStatus;
 
 /// Has the verdict while a tunnel is broken, so that the next daemon sends no clients into it.
 pub(crate) const FILE: &str = "tunnels.json";
@@ -116,7 +117,9 @@ pub(crate) struct Probes {
     /// Where `found` is kept, and where `steps` are.
     pub(crate) file: PathBuf,
     pub(crate) steps_file: PathBuf,
-    pub(crate) snapshot: AgentSnapshot,
+    pub(crate) assignments: watch::Receiver<Assignments>,
+    pub(crate) datapath: watch::Receiver<DatapathStatus>,
+    pub(crate) desired_status: watch::Receiver<DesiredStatus>,
     pub(crate) desired: watch::Receiver<Option<Desired>>,
     pub(crate) targets: watch::Receiver<Targets>,
     pub(crate) found: watch::Sender<Tunnels>,
@@ -136,16 +139,16 @@ impl Probes {
             tokio::time::sleep(PROBE_INTERVAL).await;
             let (before, sent, targets) = (take(&mut asked), take(&mut probed), self.targets.borrow().clone());
             let own = self.desired.borrow().as_ref().map(|it| SocketAddr::new(it.node.vtep, it.node.vxlan_port));
-            let Some(own) = own.filter(|_| self.snapshot.has_datapath()) else { continue };
+            let Some(own) = own.filter(|_| self.datapath.borrow().is_working()) else { continue };
             let Some(mut prober) = Prober::open(&self.pins, own.ip()) else { continue };
             let echoes = BTreeMap::from_iter(sent.into_iter().map(|(node, vtep)| (node, prober.take_echo(vtep))));
             let has_echo = |node| echoes.get(&node).is_some_and(|bits| *bits != 0);
             self.publish(rounds.judge(&targets, &Vec::from_iter(before.into_iter().map(|it| (it, has_echo(it))))))
                 .await;
-            let stages = self.snapshot.read().stages.clone();
+            let stages = self.desired_status.borrow().stages.clone();
             self.take_steps(&stages, &echoes).await;
             let mut send = |node, is_encrypted| {
-                let vteps = self.snapshot.read().assignments.members.get(&node)?.vteps.clone();
+                let vteps = self.assignments.borrow().members.get(&node)?.vteps.clone();
                 let to = SocketAddr::new(vteps.into_iter().find(|it| it.is_ipv4() == own.is_ipv4())?, own.port());
                 probed.insert(node, to.ip());
                 if is_encrypted { esp.send(own.ip(), to, INGRESS_VNI) } else { prober.send(to, INGRESS_VNI) }.ok()
@@ -165,7 +168,6 @@ impl Probes {
     }
 
     async fn publish(&self, tunnels: Tunnels) {
-        self.snapshot.put_tunnels(tunnels.clone());
         if *self.found.borrow() != tunnels {
             self.found.send_replace(tunnels.clone());
             let file = self.file.clone();
@@ -177,7 +179,7 @@ impl Probes {
     async fn take_steps(&self, stages: &Stages, echoes: &BTreeMap<NodeId, u32>) {
         let mut steps = self.steps.borrow().clone();
         {
-            let assignments = &self.snapshot.read().assignments;
+            let assignments = &self.assignments.borrow();
             // `stages` may be older than the assignments.
             let wanted = encryption::stages(assignments, self.own, &Stages::new());
             let is_known = |node: &NodeId| assignments.members.contains_key(node);
@@ -196,46 +198,6 @@ impl Probes {
             Ok(Err(error)) => tracing::warn!(error = chain(&error), "failed to store a step towards encryption"),
             Err(_stopping) => {}
         }
-    }
-}
-
-/// The names of these nodes for a message. None if there is none.
-fn names<'a>(assignments: &Assignments, nodes: impl Iterator<Item = &'a NodeId>) -> Option<String> {
-    const MAX_NAMED: usize = 5;
-    let names = BTreeSet::from_iter(nodes.filter_map(|it| Some(&*assignments.members.get(it)?.hostname)));
-    let named = Vec::from_iter(names.iter().copied().take(MAX_NAMED)).join(", ");
-    let more = if names.len() > MAX_NAMED { " and others" } else { "" };
-    (!names.is_empty()).then(|| format!("{named}{more}"))
-}
-
-impl AgentSnapshot {
-    /// Whether the node has traffic that should be encrypted.
-    #[must_use]
-    pub fn needs_encryption(&self) -> bool {
-        self.has_encrypted_network() || !self.read().stages.is_empty()
-    }
-
-    /// Names the nodes to which this one still sends clear text although it should not, if there are any.
-    #[must_use]
-    pub fn clear_text_problem(&self) -> Option<String> {
-        let status = self.read();
-        let clear = status.stages.iter().filter(|(_, stage)| **stage < PairEncryption::Sending);
-        let names = names(&status.assignments, clear.map(|(node, _)| node))?;
-        Some(format!("its traffic with {names} is still in clear text, because no encrypted probe has come back"))
-    }
-
-    /// Whether most of this node's tunnels carry nothing. Of two hosts, neither can tell whose fault that is.
-    #[must_use]
-    pub fn is_isolated(&self) -> bool {
-        let tunnels = &self.read().tunnels;
-        tunnels.own == TunnelState::Isolated && tunnels.broken.len() > 1
-    }
-
-    /// Names the nodes whose tunnels with this one carry nothing, if there are any.
-    #[must_use]
-    pub fn tunnel_problem(&self) -> Option<String> {
-        let status = self.read();
-        Some(format!("no VXLAN passes between it and {}", names(&status.assignments, status.tunnels.broken.iter())?))
     }
 }
 

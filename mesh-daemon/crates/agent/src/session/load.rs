@@ -13,9 +13,8 @@ use mesh_model::id::TaskId;
 use mesh_model::state::TaskState;
 use mesh_model::task::{ContainerStatus, Task};
 use mesh_runtime::{ContainerId, Runtime, Stats, netns};
+use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
-
-use crate::snapshot::AgentSnapshot;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// A task that takes longer has no sample, and holds up no other.
@@ -34,13 +33,17 @@ pub(crate) fn policy(task: &Task, assignments: &Assignments) -> Option<Policy> {
 }
 
 /// Publishes a report every second while there is something to report.
-pub(crate) async fn sample(runtime: Arc<dyn Runtime>, snapshot: AgentSnapshot) {
+pub(crate) async fn sample(
+    runtime: Arc<dyn Runtime>,
+    assignments: watch::Receiver<Assignments>,
+    load: watch::Sender<LoadReport>,
+) {
     let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut cpu_times = BTreeMap::<TaskId, CpuTime>::new();
     loop {
         ticks.tick().await;
-        let tasks = autoscaled_tasks(&snapshot.read().assignments);
+        let tasks = autoscaled_tasks(&assignments.borrow());
         let measured =
             stream::iter(tasks).map(|(task, policy, container)| {
                 let (runtime, before) = (Arc::clone(&runtime), cpu_times.get(&task).copied());
@@ -50,7 +53,7 @@ pub(crate) async fn sample(runtime: Arc<dyn Runtime>, snapshot: AgentSnapshot) {
             });
         let measured: Vec<_> = measured.buffer_unordered(MAX_IN_FLIGHT).filter_map(std::future::ready).collect().await;
         cpu_times = measured.iter().filter_map(|(task, (_, time))| Some((*task, (*time)?))).collect();
-        snapshot.load.send_if_modified(|report| {
+        load.send_if_modified(|report| {
             report.tasks = measured.into_iter().filter_map(|(task, (load, _))| Some((task, load?))).collect();
             *report != LoadReport::default()
         });

@@ -15,6 +15,7 @@ mod inventory;
 pub(crate) mod load;
 pub(crate) mod managers;
 pub(crate) mod reporter;
+pub(crate) mod status;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +25,8 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use mesh_base::report::chain;
 use mesh_cluster::rpc::{AgentMessage, Code, Hello, ManagerAddr, ManagerClient, ManagerMessage, RpcError};
-use mesh_model::assignment::{Announcement, Batch, ItemKey, NodeRecord, UnknownItem};
+use mesh_model::assignment::{Announcement, Assignments, Batch, ItemKey, NodeRecord, UnknownItem};
+use mesh_model::autoscale::LoadReport;
 use mesh_model::digest::Offer;
 use mesh_model::format::{OLDEST_PEER, UPGRADE_STEP};
 use mesh_model::node::Role;
@@ -34,8 +36,9 @@ use tokio::time::Instant;
 
 use self::managers::Managers;
 use self::reporter::StatusReporter;
+use self::status::{Removal, SessionStatus, Standing};
 use crate::assignments::payloads::Leader;
-use crate::snapshot::{AgentSnapshot, Removal};
+use crate::snapshot::part::set_field;
 
 /// Maximum number of statuses per report.
 const MAX_STATUSES: usize = 1000;
@@ -89,7 +92,9 @@ pub(super) struct Session {
     pub(super) messages: mpsc::Sender<SessionMessage>,
     /// The manager of the session, while there is one.
     pub(super) leader: watch::Sender<Leader>,
-    pub(super) snapshot: AgentSnapshot,
+    pub(super) status: watch::Sender<SessionStatus>,
+    pub(super) assignments: watch::Receiver<Assignments>,
+    pub(super) load: watch::Receiver<LoadReport>,
     /// "Unknown CA" failures since the last session.
     pub(super) unknown_ca_failures: u32,
     /// Refusals as a duplicate since the last session.
@@ -111,14 +116,35 @@ struct Outage {
 }
 
 impl Session {
+    /// A session that is connected to no other component. It needs `announcement` and `applied` from living senders before it runs.
+    pub(super) fn new(managers: Arc<dyn Managers>, messages: mpsc::Sender<SessionMessage>) -> Self {
+        Self {
+            managers,
+            runtime: None,
+            announcement: watch::Sender::default().subscribe(),
+            reporter: StatusReporter::default(),
+            applied: watch::Sender::default().subscribe(),
+            messages,
+            leader: watch::Sender::default(),
+            status: watch::Sender::default(),
+            assignments: watch::Sender::default().subscribe(),
+            load: watch::Sender::default().subscribe(),
+            unknown_ca_failures: 0,
+            duplicate_refusals: 0,
+            name: String::new(),
+            version: 0,
+            offer: None,
+        }
+    }
+
     /// Tries the managers in turn until the agent stops.
     pub(super) async fn run(mut self) {
         let mut outage = Outage { wait: BACKOFF.0, last_error: String::new(), logged: BTreeMap::new() };
         while !self.messages.is_closed() {
             // Without its address the node would get tasks that are unreachable.
             let managers = if self.managers.has_advertise_addr() { self.managers.known() } else { Vec::new() };
-            let guesses =
-                if self.snapshot.disconnected_warning().is_some() { self.candidates(&managers) } else { Vec::new() };
+            let is_lost = self.status.borrow().warning().is_some();
+            let guesses = if is_lost { self.candidates(&managers) } else { Vec::new() };
             outage.logged.retain(|_, at| at.elapsed() < LOG_INTERVAL);
             let mut followers = Vec::new();
             for manager in managers.iter().chain(&guesses) {
@@ -151,8 +177,8 @@ impl Session {
     /// Keeps a session through one of these followers, for as long as the leader does not answer directly.
     async fn run_detour(&mut self, followers: &[&str], outage: &mut Outage) {
         let managers = Arc::clone(&self.managers);
-        let leader = managers.known().into_iter().next().filter(|_| self.snapshot.is_unmanaged_for(detour::DELAY));
-        let Some(leader) = leader else { return };
+        let is_due = self.status.borrow().is_unmanaged_for(detour::DELAY);
+        let Some(leader) = managers.known().into_iter().next().filter(|_| is_due) else { return };
         let Some((follower, link)) = detour::find(&*managers, followers).await else { return };
         if outage.logged.insert(follower.to_owned(), Instant::now()).is_none() {
             tracing::warn!(leader, follower, "the leader does not answer; opening the session through a follower");
@@ -176,13 +202,17 @@ impl Session {
         if self.leader.send_replace(None).is_some() {
             outage.logged.clear();
         }
-        self.snapshot.lose_session(&reason);
+        self.status.send_modify(|status| {
+            status.standing.has_session = false;
+            status.disconnected_at.get_or_insert_with(Instant::now);
+            status.last_error.clone_from(&reason);
+        });
         if began.elapsed() > BACKOFF.1 {
             outage.wait = BACKOFF.0;
         }
         // While the leader refuses this node, the answers of its followers are no news.
         let is_due = !outage.logged.contains_key(&reason) && !self.messages.is_closed();
-        if is_due && reason != outage.last_error && self.snapshot.refusal().is_none() {
+        if is_due && reason != outage.last_error && self.status.borrow().refusal.is_none() {
             tracing::info!(%manager, reason, "no session with the manager");
             outage.logged.insert(reason.clone(), began);
         }
@@ -192,18 +222,18 @@ impl Session {
     fn note_failure(&mut self, rpc_error: &RpcError) {
         self.unknown_ca_failures += u32::from(rpc_error.is_unknown_ca());
         if rpc_error.is_node_removed_by_user() {
-            self.snapshot.put_removal(Removal::ByUser);
+            set_field(&self.status, |status| &mut status.standing.removal, Some(Removal::ByUser));
         } else if rpc_error.is_node_removed() || self.unknown_ca_failures >= MAX_UNKNOWN_CA_FAILURES {
-            self.snapshot.put_removal(Removal::Other);
+            set_field(&self.status, |status| &mut status.standing.removal, Some(Removal::Other));
         }
         let is_duplicate = rpc_error.code == Code::AlreadyExists;
         self.duplicate_refusals = self.duplicate_refusals.saturating_add(is_duplicate.into());
         if is_duplicate {
-            self.snapshot.put_duplicate();
+            set_field(&self.status, |status| &mut status.standing.is_duplicate, true);
         }
-        if let Some(reason) = rpc_error.refusal().filter(|why| self.snapshot.refusal().as_deref() != Some(why)) {
+        if let Some(reason) = rpc_error.refusal().filter(|why| self.status.borrow().refusal.as_deref() != Some(why)) {
             tracing::warn!(reason, "the leader refuses this node");
-            self.snapshot.put_refusal(reason);
+            set_field(&self.status, |status| &mut status.refusal, Some(reason.to_owned()));
         }
     }
 
@@ -212,8 +242,8 @@ impl Session {
         let Some(port) = known.iter().find_map(|address| address.rsplit(':').next()?.parse().ok()) else {
             return Vec::new();
         };
-        let others = self.snapshot.members().into_iter().filter_map(|member| member.gossip);
-        let others = others.map(|at| std::net::SocketAddr::new(at.ip(), port).to_string());
+        let others = Vec::from_iter(self.assignments.borrow().members.values().filter_map(|member| member.gossip));
+        let others = others.into_iter().map(|at| std::net::SocketAddr::new(at.ip(), port).to_string());
         rand::seq::IteratorRandom::sample(
             others.filter(|address| !known.contains(address)),
             &mut rand::rng(),
@@ -226,7 +256,8 @@ impl Session {
         let is_duplicate = self.duplicate_refusals >= MAX_DUPLICATE_REFUSALS;
         let description = json(&Announcement { is_duplicate, ..self.announcement.borrow_and_update().clone() });
         let (session, version) = (self.name.clone(), self.version);
-        let digest = self.offer.get_or_insert_with(|| Offer::of(self.snapshot.assignments())).digest.clone();
+        let assignments = || self.assignments.borrow().clone();
+        let digest = self.offer.get_or_insert_with(|| Offer::of(assignments())).digest.clone();
         let hello = Hello { description, session, version, digest, source: None };
         // Cannot fail: the queue is empty.
         let _queued = up.try_send(AgentMessage::Hello(hello));
@@ -234,7 +265,7 @@ impl Session {
         let mut down = link.session(sent, REGISTER_TIMEOUT).await?;
         let mut heartbeat = tokio::time::interval(Duration::from_secs(1));
         heartbeat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut load = self.snapshot.load.subscribe();
+        self.load.mark_unchanged();
         // Statuses sent in the previous session may be lost.
         let (mut reported, mut acknowledged) = (0, 0);
         let mut successor = std::pin::pin!(find_successor(Arc::clone(&self.managers), manager, None));
@@ -274,8 +305,8 @@ impl Session {
                         send(&up, AgentMessage::Applied(version)).await;
                     }
                 },
-                Ok(()) = load.changed() => {
-                    let report = json(&*load.borrow_and_update());
+                Ok(()) = self.load.changed() => {
+                    let report = json(&*self.load.borrow_and_update());
                     send(&up, AgentMessage::Load(report)).await;
                 }
                 changed = self.announcement.changed() => if changed.is_ok() {
@@ -367,7 +398,8 @@ impl Session {
     /// Takes the manager of this session as the node's leader.
     fn follow(&mut self, link: &ManagerClient) {
         self.leader.send_replace(Some(Arc::new(link.clone())));
-        self.snapshot.gain_session();
+        let standing = Standing { has_session: true, ..Standing::default() };
+        self.status.send_replace(SessionStatus { standing, connected_at: Some(Instant::now()), ..Default::default() });
         (self.unknown_ca_failures, self.duplicate_refusals) = (0, 0);
     }
 
@@ -375,7 +407,8 @@ impl Session {
         let all = if let Some(runtime) = &self.runtime { runtime.list().await } else { Ok(Vec::new()) };
         let all = all.map_err(|error| RpcError::new(Code::Internal, chain(&error)))?;
         let running = all.iter().filter(|it| matches!(it.state, State::Running { .. })).filter_map(|it| it.task);
-        let inventory = inventory::of(&self.snapshot.assignments(), running.collect());
+        let assignments = self.assignments.borrow().clone();
+        let inventory = inventory::of(&assignments, running.collect());
         send(up, AgentMessage::Inventory(json(&inventory))).await;
         Ok(())
     }
@@ -454,27 +487,9 @@ mod tests {
         }
     }
 
-    fn session(messages: mpsc::Sender<SessionMessage>) -> Session {
-        Session {
-            managers: Arc::new(NoManagers),
-            runtime: None,
-            announcement: watch::channel(Announcement::default()).1,
-            reporter: StatusReporter::default(),
-            applied: watch::channel(0).1,
-            messages,
-            leader: watch::Sender::new(None),
-            snapshot: AgentSnapshot::default(),
-            unknown_ca_failures: 0,
-            duplicate_refusals: 0,
-            name: String::new(),
-            version: 0,
-            offer: None,
-        }
-    }
-
     #[tokio::test]
     async fn a_node_takes_no_assignments_from_a_leader_that_is_older_than_the_previous_release() {
-        assert!(!Offer::of(mesh_model::assignment::Assignments::default()).digest.is_empty(), "a new node asks too");
+        assert!(!Offer::of(Assignments::default()).digest.is_empty(), "a new node asks too");
         for (what, format, differing, is_followed) in [
             ("0.3", None, None, false),
             ("0.4", None, Some(vec![0]), true),
@@ -482,7 +497,8 @@ mod tests {
             ("this version", Some(FORMAT), None, true),
         ] {
             let ((messages, received), (up, _sent)) = (mpsc::channel(2), mpsc::channel(1));
-            let (mut session, link) = (session(messages), NoManagers.link("192.0.2.1:2377").unwrap());
+            let (mut session, link) =
+                (Session::new(Arc::new(NoManagers), messages), NoManagers.link("192.0.2.1:2377").unwrap());
             let mut heartbeat = tokio::time::interval(Duration::from_secs(1));
             let welcome = ManagerMessage::Welcome { session: "s".to_owned(), heartbeat_ms: 1000, format };
             let body = json(&Batch { differing, ..Batch::default() });
@@ -496,7 +512,7 @@ mod tests {
             session.explain(ended);
             assert_eq!((session.leader.borrow().is_some(), !received.is_empty()), (is_followed, is_followed), "{what}");
             assert_eq!(
-                session.snapshot.refusal().is_some_and(|why| why.ends_with(UPGRADE_STEP)),
+                session.status.borrow().refusal.as_ref().is_some_and(|why| why.ends_with(UPGRADE_STEP)),
                 !is_followed,
                 "{what}"
             );

@@ -15,9 +15,9 @@ impl AgentSnapshot {
     pub fn local_networks(&self) -> LocalNetworks {
         let bridge_gateways = bridge_network::addresses(bridge_network::GATEWAY);
         let mut local = LocalNetworks { bridge_gateways, ..LocalNetworks::default() };
-        let task_links = self.read().task_links.clone();
+        let task_links = self.runners.read().links.clone();
         let Some(links) = task_links.map(|links| links.borrow().clone()) else { return local };
-        let assignments = &self.read().assignments;
+        let assignments = &self.assignments.read();
         let mut used = BTreeSet::new();
         for task in assignments.tasks.values().map(|assigned| &assigned.task) {
             if !task.status.state.is_terminal() {
@@ -41,7 +41,7 @@ impl AgentSnapshot {
     /// The nodes with a task in a network. Every node is in the ingress network.
     #[must_use]
     pub fn network_peers(&self, network: NetworkId) -> Vec<PeerNode> {
-        let assignments = &self.read().assignments;
+        let assignments = &self.assignments.read();
         let is_ingress = assignments.networks.get(&network).is_some_and(|network| network.spec.ingress);
         let is_attached = |backend: &&Backend| backend.networks.iter().any(|it| it.network_id == network);
         let nodes: BTreeSet<_> = assignments.backends.values().filter(is_attached).map(|it| it.node).collect();

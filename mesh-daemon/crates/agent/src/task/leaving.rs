@@ -39,8 +39,8 @@ impl TaskRunner {
         let Ok(assigned) = self.assigned() else { return };
         let task = &assigned.task;
         // Its successor may have begun to write, so it must not go on serving older data.
-        let may_be_outdated =
-            task.spec.container.writes_shared_files() && !self.shared.snapshot.is_connected_for(RETURN_TIMEOUT);
+        let may_be_outdated = task.spec.container.writes_shared_files()
+            && !self.shared.snapshot.session.read().is_connected_for(RETURN_TIMEOUT);
         self.until_addresses_left().await;
         self.until_drained().await;
         if !may_be_outdated && task.job_iteration.is_none() && self.has_links() {
@@ -54,7 +54,9 @@ impl TaskRunner {
         let snapshot = &self.shared.snapshot;
         if has_ports && !snapshot.addresses().is_empty() {
             tokio::time::sleep(ELECTION_DELAY).await;
-            let _late = tokio::time::timeout(HANDOVER_TIMEOUT, snapshot.until_no_handover()).await;
+            let handed_over =
+                snapshot.floating.until(|status| !status.addresses.iter().any(|address| address.is_leaving));
+            let _late = tokio::time::timeout(HANDOVER_TIMEOUT, handed_over).await;
         }
     }
 
@@ -75,7 +77,7 @@ impl TaskRunner {
     async fn until_unused(&mut self, task: &Task) {
         let labels = task
             .service_id
-            .and_then(|id| Some(self.shared.snapshot.read().assignments.services.get(&id)?.labels.clone()));
+            .and_then(|id| Some(self.shared.snapshot.assignments.read().services.get(&id)?.labels.clone()));
         let mut stop = PlannedStop::new(&labels.unwrap_or_default(), task.spec.container.stop_grace());
         let (begun, mut shown) = (Instant::now(), None);
         let has_time = |task: &Self| {
@@ -131,7 +133,7 @@ impl TaskRunner {
 
     /// Also returns the addresses of the service's tasks.
     fn siblings(&self, task: &Task) -> (Cover, BTreeSet<IpAddr>) {
-        let assignments = &self.shared.snapshot.read().assignments;
+        let assignments = &self.shared.snapshot.assignments.read();
         let cover = if assignments.serving_beside(task).next().is_some() {
             Cover::OtherTasks
         } else if task.desired_state == TaskState::Remove

@@ -10,7 +10,7 @@ mod network;
 mod orphan;
 mod proxies;
 mod rehearsal;
-mod runners;
+pub(crate) mod runners;
 mod running;
 mod slot;
 mod standalone;
@@ -79,6 +79,7 @@ pub(super) struct TaskContext {
     pub(super) slots: Slots,
     pub(super) ledger: Ledger,
     pub(super) snapshot: AgentSnapshot,
+    pub(super) runners: watch::Sender<runners::Runners>,
     pub(super) reporter: StatusReporter,
     pub(super) clock: Clock,
     pub(super) announcement: watch::Receiver<Announcement>,
@@ -200,7 +201,7 @@ impl TaskRunner {
             // Keep the container for its logs; the namespace is no longer needed.
             self.remove_namespace();
             self.report_end(state, reason.clone(), code);
-            self.shared.snapshot.put_ended(self.id, true);
+            self.shared.runners.send_if_modified(|runners| runners.ended.insert(self.id));
             if !has_left {
                 self.until_slot_left().await;
             }
@@ -208,7 +209,7 @@ impl TaskRunner {
             next = Box::pin(self.restart_unmanaged(state, &text)).await;
         }
         self.until_gone().await;
-        self.shared.snapshot.put_ended(self.id, false);
+        self.shared.runners.send_if_modified(|runners| runners.ended.remove(&self.id));
         self.clean(service).await;
     }
 
@@ -436,7 +437,7 @@ impl TaskRunner {
         let (id, waits) = (self.id, self.status(TaskState::Starting, "starting", Some(reason), 0));
         let is_of_service = self.assigned()?.task.service_id.is_some();
         let found = async {
-            let linked = || shared.snapshot.until_linked(&names, false);
+            let linked = || shared.snapshot.datapath.until_linked(&names, false);
             if tokio::time::timeout(START_TIMEOUT, linked()).await.is_err() && is_of_service {
                 shared.reporter.put(id, waits);
             }
@@ -495,6 +496,7 @@ impl TaskRunner {
     }
 
     fn status(&self, state: TaskState, message: &str, mut reason: Option<Reason>, exit_code: i32) -> TaskStatus {
+        let sickness = self.shared.snapshot.peers.read().sick.get(&self.id).copied();
         if let Some(text) = reason.as_mut().and_then(Reason::quotation)
             && let Ok(assigned) = self.assigned()
         {
@@ -511,7 +513,7 @@ impl TaskRunner {
             listeners: if state == TaskState::Running { self.listeners.clone() } else { Vec::new() },
             awaits_ports: false,
             http_ports: if state == TaskState::Running { self.http_ports.clone() } else { Vec::new() },
-            sickness: self.shared.snapshot.sick.borrow().get(&self.id).copied().filter(|_| state == TaskState::Running),
+            sickness: sickness.filter(|_| state == TaskState::Running),
         });
         TaskStatus {
             timestamp: self.shared.clock.now(),

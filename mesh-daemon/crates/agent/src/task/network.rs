@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use mesh_base::cidr::Cidr;
 use mesh_base::report::chain;
-use mesh_model::assignment::AssignedTask;
+use mesh_model::assignment::{AssignedTask, Assignments};
+use mesh_model::id::ServiceId;
 use mesh_model::service::Port;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
@@ -148,7 +149,8 @@ impl TaskRunner {
         let space = space.unwrap_or_else(|| self.current_namespace());
         let names =
             self.shared.veths.connect(self.id, &space, &veth_specs).await.map_err(|error| failed(error.into()))?;
-        let publishes = assigned.task.service_id.is_some_and(|id| self.shared.snapshot.read().publishing.contains(&id));
+        let publishes =
+            assigned.task.service_id.is_some_and(|id| has_ports(&self.shared.snapshot.assignments.read(), id));
         let has_ports = publishes || ports::requested(&assigned.task).next().is_some();
         let has_derived_ipv6 = has_ports && derive_ipv6(assigned, &veth_specs, &space).await;
         let pinned_link = self.pinned_link.map(|number| host_name(self.id, number));
@@ -295,12 +297,17 @@ async fn derive_ipv6(assigned: &AssignedTask, veth_specs: &[VethSpec], space: &P
         .is_ok()
 }
 
+/// Whether a service publishes a port.
+fn has_ports(assignments: &Assignments, service: ServiceId) -> bool {
+    assignments.services.get(&service).is_some_and(|service| !service.endpoint.ports.is_empty())
+}
+
 /// Adds derived IPv6 addresses if the service publishes its first port while the task runs.
 pub(super) async fn follow_ports(shared: &TaskContext, assigned: &AssignedTask) -> Infallible {
     let task = &assigned.task;
     let lacking = shared.links.borrow().get(&task.id).filter(|it| !it.has_derived_ipv6).map(|it| it.netns.clone());
     if let Some((service, space)) = task.service_id.zip(lacking)
-        && let () = shared.snapshot.until(|status| status.publishing.contains(&service)).await
+        && let () = shared.snapshot.assignments.until(|assignments| has_ports(assignments, service)).await
         && let Ok(veth_specs) = (shared.veth_specs)(assigned, &[])
         && derive_ipv6(assigned, &veth_specs, &space).await
     {

@@ -6,9 +6,8 @@ use mesh_model::standalone::{Restarts, RunCommand};
 use mesh_runtime::{RuntimeError, SERVICE_TASK_LABEL, State};
 use tokio::sync::mpsc;
 
-use super::runners::Registration;
+use super::runners::{Registration, Request};
 use super::{TaskOutcome, TaskRunner};
-use crate::snapshot::Request;
 
 /// Returns true if the task is assigned again, and false if the container is to be removed.
 pub(super) async fn keep(

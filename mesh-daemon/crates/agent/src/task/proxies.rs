@@ -25,20 +25,21 @@ impl TaskRunner {
     pub(super) fn read_http_ports(&mut self) -> bool {
         let Ok(assigned) = self.assigned() else { return false };
         let (task, mut candidates) = (&assigned.task, BTreeSet::new());
-        let status = self.shared.snapshot.read();
+        let lacks_substitution = self.shared.snapshot.peers.read().lacks_substitution;
+        let assignments = self.shared.snapshot.assignments.read();
         let is_replaceable = self.is_stateless
-            && !status.lacks_substitution
-            && task.service_id.is_some_and(|service| !is_rigid(&status.assignments, service));
-        let before = status.assignments.backends.get(&self.id).into_iter().flat_map(|own| &own.http_ports);
+            && !lacks_substitution
+            && task.service_id.is_some_and(|service| !is_rigid(&assignments, service));
+        let before = assignments.backends.get(&self.id).into_iter().flat_map(|own| &own.http_ports);
         let mut known = BTreeSet::from_iter(before.chain(&self.http_ports).copied());
         if is_replaceable {
             candidates.extend(self.listeners.iter().chain(&known).copied());
         }
         if !candidates.is_subset(&known) {
-            let siblings = status.assignments.backends.values().filter(|it| it.service == task.service_id);
+            let siblings = assignments.backends.values().filter(|it| it.service == task.service_id);
             known.extend(siblings.flat_map(|sibling| &sibling.http_ports));
         }
-        drop(status);
+        drop(assignments);
         let map = if candidates.is_empty() { None } else { ResponseMap::open(&self.shared.pins) };
         let is_http = |port: &u16| {
             let links = map.iter().flat_map(|map| map.at(&links_of(self.id, task.networks.len()), *port));
@@ -57,7 +58,7 @@ impl TaskRunner {
         let Some(map) = ResponseMap::open(&self.shared.pins) else { return dials };
         for port in ports {
             let Some(second @ 1..) = map.at(&links, *port).iter().map(|link| link.proxied_at).max() else { continue };
-            let assignments = &self.shared.snapshot.read().assignments;
+            let assignments = &self.shared.snapshot.assignments.read();
             let is_http = assignments.backends.get(&self.id).is_some_and(|own| own.http_ports.contains(port));
             let shares_networks = |sibling: &mesh_model::assignment::Backend| {
                 task.networks.iter().all(|own| sibling.networks.iter().any(|it| it.network_id == own.network_id))

@@ -10,7 +10,7 @@ use super::{TaskOutcome, TaskRunner};
 impl TaskRunner {
     /// Rejects such a task.
     pub(super) async fn check_rehearsal(&self, task: &Task) -> Result<(), TaskOutcome> {
-        if !self.shared.snapshot.read().assignments.settings().is_rehearsal {
+        if !self.shared.snapshot.assignments.read().settings().is_rehearsal {
             return Ok(());
         }
         let reject = |what: String| {

@@ -1,49 +1,56 @@
-//! Carries commands from the API to the runners of standalone containers, and their state back.
+//! What the runners tell the rest of the node, and the way of the API's commands to those of standalone containers.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_model::id::TaskId;
 use mesh_model::standalone::{Restarts, RunCommand, RunReply};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::snapshot::{AgentSnapshot, Request};
+use crate::network::task_network::TaskLinks;
 
 /// Commands queued for one runner. Further callers wait.
 const COMMAND_QUEUE: usize = 8;
 
-/// A runner's entry in the agent's status, until this is dropped.
+/// A command for a runner, and the channel for its reply.
+pub(crate) type Request = (RunCommand, oneshot::Sender<RunReply>);
+
+/// The status of all runners. Each writes only the entries of its own task.
+#[derive(Clone, Default)]
+pub(crate) struct Runners {
+    pub(crate) standalone: BTreeMap<TaskId, StandaloneRunner>,
+    /// The tasks of services that have ended and still have a runner.
+    pub(crate) ended: BTreeSet<TaskId>,
+    /// The links that the runners have set up. None while no agent runs.
+    pub(crate) links: Option<TaskLinks>,
+}
+
+/// The runner of a standalone container.
+#[derive(Clone)]
+pub(crate) struct StandaloneRunner {
+    pub(crate) requests: mpsc::Sender<Request>,
+    pub(crate) restarts: Restarts,
+}
+
+/// A runner's entry in [`Runners::standalone`], until this is dropped.
 pub(super) struct Registration {
-    snapshot: AgentSnapshot,
+    runners: watch::Sender<Runners>,
     task: TaskId,
     sender: mpsc::Sender<Request>,
 }
 
-impl AgentSnapshot {
-    pub(super) fn register(&self, task: TaskId) -> (mpsc::Receiver<Request>, Registration) {
-        let (sender, requests) = mpsc::channel(COMMAND_QUEUE);
-        self.write(|status| drop(status.runners.insert(task, (sender.clone(), Restarts::default()))));
-        (requests, Registration { snapshot: self.clone(), task, sender })
-    }
-
-    /// Sends a command to the runner of a standalone container and waits for the reply. None if the task has no runner.
-    pub async fn command(&self, task: TaskId, command: RunCommand) -> Option<RunReply> {
-        let sender = self.read().runners.get(&task)?.0.clone();
-        let (reply, replied) = oneshot::channel();
-        sender.send((command, reply)).await.ok()?;
-        replied.await.ok()
-    }
-
-    /// What the restart policy of a task has done.
-    #[must_use]
-    pub fn restarts(&self, task: TaskId) -> Restarts {
-        self.read().runners.get(&task).map(|(_, restarts)| *restarts).unwrap_or_default()
-    }
-}
-
 impl Registration {
+    pub(super) fn new(runners: watch::Sender<Runners>, task: TaskId) -> (mpsc::Receiver<Request>, Self) {
+        let (sender, requests) = mpsc::channel(COMMAND_QUEUE);
+        let runner = StandaloneRunner { requests: sender.clone(), restarts: Restarts::default() };
+        runners.send_modify(|runners| drop(runners.standalone.insert(task, runner)));
+        (requests, Self { runners, task, sender })
+    }
+
     /// Wakes those who wait for the runner, also if `restarts` is the same.
     pub(super) fn publish(&self, restarts: Restarts) {
-        self.snapshot.write(|status| {
-            if let Some((_, published)) = status.runners.get_mut(&self.task) {
-                *published = restarts;
+        self.runners.send_modify(|runners| {
+            if let Some(runner) = runners.standalone.get_mut(&self.task) {
+                runner.restarts = restarts;
             }
         });
     }
@@ -52,6 +59,7 @@ impl Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         // A runner that is aborted late must not remove the entry of the next agent's.
-        self.snapshot.write(|status| status.runners.retain(|_, (sender, _)| !sender.same_channel(&self.sender)));
+        let is_own = |runner: &StandaloneRunner| runner.requests.same_channel(&self.sender);
+        self.runners.send_modify(|runners| runners.standalone.retain(|_, runner| !is_own(runner)));
     }
 }

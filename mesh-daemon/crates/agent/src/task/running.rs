@@ -107,7 +107,7 @@ impl TaskRunner {
         let is_checked = shared.runtime.health(&container).await.is_ok_and(|health| *health.borrow() != Health::None);
         let (begun, mut shown, mut exit) = (Instant::now(), None, shared.runtime.wait(&container));
         loop {
-            let expected = Expected::of(&assigned.task, &shared.snapshot.read().assignments);
+            let expected = Expected::of(&assigned.task, &shared.snapshot.assignments.read());
             let open = Listeners::of(self.pid, expected.lister()).await;
             match expected.missing(&open, begun.elapsed()) {
                 Some(Missing::KnownPort(port))
@@ -159,12 +159,12 @@ impl TaskRunner {
         let names = linked.map(|linked| linked.names).unwrap_or_default();
         let id = self.id;
         let found = async {
-            if tokio::time::timeout(LINK_TIMEOUT, shared.snapshot.until_linked(&names, false)).await.is_err() {
+            if tokio::time::timeout(LINK_TIMEOUT, shared.snapshot.datapath.until_linked(&names, false)).await.is_err() {
                 tracing::warn!(task = %id, "task is running, but is not in the data path yet");
             } else if serves {
                 // The service may not be in the assignments yet.
                 let _timed_out =
-                    tokio::time::timeout(SERVICE_TIMEOUT, shared.snapshot.until_linked(&names, true)).await;
+                    tokio::time::timeout(SERVICE_TIMEOUT, shared.snapshot.datapath.until_linked(&names, true)).await;
             }
         };
         tokio::select! {
@@ -185,12 +185,12 @@ impl TaskRunner {
         let failed = |error: mesh_runtime::RuntimeError| TaskOutcome::error(TaskState::Failed, chain(&error));
         let mut health = shared.runtime.health(&container).await.map_err(failed)?;
         let (begun, mut exit) = (Instant::now(), shared.runtime.wait(&container));
-        let (id, mut sick, mut sickness) = (self.id, shared.snapshot.sick.subscribe(), None);
+        let (id, mut sick, mut sickness) = (self.id, shared.snapshot.peers.subscribe(), None);
         loop {
             let reported = sickness;
-            let next_sickness = sick.wait_for(|all| all.get(&id) != reported.as_ref());
+            let next_sickness = sick.wait_for(|status| status.sick.get(&id) != reported.as_ref());
             tokio::select! {
-                Ok(now) = next_sickness.map(|all| all.map(|all| all.get(&id).copied())) => {
+                Ok(now) = next_sickness.map(|status| status.map(|status| status.sick.get(&id).copied())) => {
                     sickness = now;
                     match sickness {
                         Some(Sickness { ailment, is_ejected }) => tracing::warn!(task = %id, %ailment, is_ejected, "task is sick"),

@@ -16,11 +16,10 @@ use mesh_runtime::{ContainerId, Exit, NetworkOrder, State, volume_marks};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::runners::Registration;
+use super::runners::{Registration, Request};
 use super::{START_TIMEOUT, TaskOutcome, TaskRunner, ended, orphan};
 use crate::lifecycle::restart::{RestartState, state_file};
 use crate::network::veth::host_name;
-use crate::snapshot::Request;
 
 /// Maximum wait for the managers if the saved assignment is of an earlier run than the container.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -46,7 +45,7 @@ struct ContainerRunner<'a> {
 /// Runs the container until it is to be removed. `found` is the state of an existing container.
 pub(super) async fn run(task: &mut TaskRunner, mut found: Option<State>) {
     let state_file = state_file(&task.shared.restarts, task.id);
-    let (mut requests, published) = task.shared.snapshot.register(task.id);
+    let (mut requests, published) = Registration::new(task.shared.runners.clone(), task.id);
     loop {
         if let Ok(assigned) = task.assigned() {
             let mut runner = ContainerRunner {
@@ -405,7 +404,7 @@ impl ContainerRunner<'_> {
         self.task.proxy.aim(&self.task.veth_specs);
         let (links, snapshot) = (self.links(), &self.task.shared.snapshot);
         // A broken data path is reported elsewhere.
-        let _late = timeout(START_TIMEOUT, snapshot.until_linked(&links, false)).await;
+        let _late = timeout(START_TIMEOUT, snapshot.datapath.until_linked(&links, false)).await;
         Ok(())
     }
 
@@ -423,7 +422,7 @@ impl ContainerRunner<'_> {
 
     /// The next links have the same names, so the data path and the resolver must first see these go.
     async fn until_unlinked(&self, links: &[String]) {
-        let _late = timeout(START_TIMEOUT, self.task.shared.snapshot.until_unlinked(links)).await;
+        let _late = timeout(START_TIMEOUT, self.task.shared.snapshot.datapath.until_unlinked(links)).await;
     }
 
     fn container(&self) -> Result<ContainerId, TaskOutcome> {

@@ -107,7 +107,7 @@ impl TaskRunner {
                 return told;
             }
             let task = &self.assigned()?.task;
-            let is_due = self.shared.snapshot.is_unmanaged_for(UNMANAGED_TIMEOUT)
+            let is_due = self.shared.snapshot.session.read().is_unmanaged_for(UNMANAGED_TIMEOUT)
                 && (task.history.restarts == 0 || prepared_at.elapsed() >= task.spec.restart.delay)
                 && !*self.shared.draining.borrow()
                 && may_follow(task, &self.shared.slots.predecessors(self.id));
@@ -127,7 +127,7 @@ impl TaskRunner {
         restarts.times.push(self.shared.clock.now());
         restarts.times.drain(..restarts.times.len().saturating_sub(MAX_TIMES));
         (restarts.count, restarts.cause, self.pid) = (restarts.count + 1, cause.to_owned(), 0);
-        self.shared.snapshot.put_ended(self.id, false);
+        self.shared.runners.send_if_modified(|runners| runners.ended.remove(&self.id));
         // Replaces the report of its end, which no manager has taken.
         self.report(TaskState::Running, "restarting");
         Some(self.run_again(&assigned).await.unwrap_or_else(|end| end))
@@ -142,7 +142,7 @@ impl TaskRunner {
                 return None;
             }
             let is_due = ended_at.elapsed() >= task.spec.restart.delay.max(MIN_DELAY)
-                && self.shared.snapshot.is_unmanaged_for(UNMANAGED_TIMEOUT)
+                && self.shared.snapshot.session.read().is_unmanaged_for(UNMANAGED_TIMEOUT)
                 && !*self.shared.draining.borrow()
                 && self.shared.payloads.of(&task.spec.container, |_| {}).now_or_never().is_some_and(|it| it.is_ok());
             // Only the managers can tell a user of missing data.
@@ -157,7 +157,7 @@ impl TaskRunner {
         let shared = Arc::clone(&self.shared);
         // The new links have the same names, so the data path and the resolver must first see the old ones go.
         let links: Vec<_> = (0..assigned.task.networks.len()).map(|number| host_name(self.id, number)).collect();
-        let _late = timeout(START_TIMEOUT, shared.snapshot.until_unlinked(&links)).await;
+        let _late = timeout(START_TIMEOUT, shared.snapshot.datapath.until_unlinked(&links)).await;
         shared.resolvers.forget(self.id.to_u128());
         let container = self.describe(assigned).await?;
         self.find_places(assigned, &container).await.map_err(|why| TaskOutcome::error(TaskState::Failed, why))?;
