@@ -83,6 +83,7 @@ use self::task::worker::Worker;
 use self::task::{TaskContext, VethSpecs};
 
 pub use self::assignments::AgentEvent;
+#[cfg(feature = "simulated")]
 pub use self::assignments::simulated;
 pub use self::assignments::storage::load as load_assignments;
 pub use self::container::pushed_image::ManagerBlobs;

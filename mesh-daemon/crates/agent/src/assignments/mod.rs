@@ -1,6 +1,7 @@
 //! What a running agent has from the managers, and how their messages change it.
 
 pub(crate) mod payloads;
+#[cfg(feature = "simulated")]
 pub mod simulated;
 pub(crate) mod storage;
 
