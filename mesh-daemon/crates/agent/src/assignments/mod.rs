@@ -98,7 +98,7 @@ impl Running {
         (running, saver)
     }
 
-    /// Whether it has had the members of the swarm from a leader, now or before a restart.
+    /// Whether the agent has had the members of the swarm from a leader, now or before a restart.
     pub(super) fn knows_members(&self) -> bool {
         self.fresh || !self.assignments.members.is_empty()
     }
@@ -144,7 +144,7 @@ impl Running {
         let Assignments { tasks, backends, .. } = &mut self.assignments;
         self.started.retain(|id| tasks.contains_key(id));
         let mut is_changed = false;
-        for (id, assigned) in tasks.iter_mut().filter(|(_, it)| it.task.service_id.is_some()) {
+        for (id, assigned) in tasks.iter_mut().filter(|(_, assigned)| assigned.task.service_id.is_some()) {
             let task = &mut assigned.task;
             let is_untold = task.status.state < TaskState::Running
                 && task.desired_state <= TaskState::Running

@@ -191,7 +191,8 @@ async fn fetch_rest(source: &dyn Source, id: PayloadId, content: &mut Content) -
 
 /// The secrets and configs that a container gets as files, with their names.
 fn named(container: &ContainerSpec) -> impl Iterator<Item = (PayloadId, &str)> {
-    let secrets = container.secrets.iter().map(|it| (PayloadId::Secret(it.secret_id), it.secret_name.as_str()));
-    let configs = container.configs.iter().filter(|it| it.file.is_some());
-    secrets.chain(configs.map(|it| (PayloadId::Config(it.config_id), it.config_name.as_str())))
+    let secrets =
+        container.secrets.iter().map(|secret| (PayloadId::Secret(secret.secret_id), secret.secret_name.as_str()));
+    let configs = container.configs.iter().filter(|config| config.file.is_some());
+    secrets.chain(configs.map(|config| (PayloadId::Config(config.config_id), config.config_name.as_str())))
 }

@@ -64,7 +64,8 @@ pub(crate) struct Written {
 
 /// The change between two states, if only backends differ.
 fn backend_changes(mut old: Assignments, new: &Assignments) -> Option<Batch> {
-    let set = new.backends.values().filter(|it| old.backends.get(&it.id) != Some(it)).cloned().map(Item::Backend);
+    let changed = new.backends.values().filter(|backend| old.backends.get(&backend.id) != Some(backend));
+    let set = changed.cloned().map(Item::Backend);
     let gone = old.backends.keys().filter(|id| !new.backends.contains_key(id)).copied().map(ItemKey::Backend);
     let batch = Batch { set: set.collect(), gone: gone.collect(), ..Batch::default() };
     old.apply(batch.clone());

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::defence::Defence;
 use super::hook::Hook;
-use super::machine::{Effects, Fitness, Machine, Observation, Obstacle};
+use super::machine::{Effects, Fitness, HoldObstacle, Machine, Observation};
 use super::rival::{Question, Rival};
 use super::status::AddressStatus;
 use super::uplink::Uplink;
@@ -102,10 +102,10 @@ impl Holder {
         });
         status.obstacle = match effects.offer {
             Ok(_) => (self.uplink.is_lost() && !holds).then(|| "its gateway no longer answers".to_owned()),
-            Err(Obstacle::Link) => link.clone().err(),
-            Err(Obstacle::DataPath) => Some("its data path is not ready".to_owned()),
-            Err(Obstacle::Stranded) => Some("it reaches no task behind a published port".to_owned()),
-            Err(Obstacle::Starting) => Some("its tasks are starting".to_owned()),
+            Err(HoldObstacle::Link) => link.clone().err(),
+            Err(HoldObstacle::DataPath) => Some("its data path is not ready".to_owned()),
+            Err(HoldObstacle::Stranded) => Some("it reaches no task behind a published port".to_owned()),
+            Err(HoldObstacle::Starting) => Some("its tasks are starting".to_owned()),
         };
         if let Ok(link) = &link
             && let Err(error) = self.configure(link, &situation.place, holds, now).await

@@ -19,19 +19,19 @@ pub(crate) struct FloatingStatus {
 pub struct AddressStatus {
     /// The address.
     pub address: Cidr,
-    /// The nodes that answer for it.
+    /// The nodes that answer for the address.
     pub holders: Vec<HolderStatus>,
-    /// The other nodes that are ready to take it.
+    /// The other nodes that are ready to take the address.
     pub standby: Vec<NodeId>,
-    /// Whether another eligible node is alive and cannot take it yet, as just after its boot.
+    /// Whether another eligible node is alive and cannot take the address yet, as just after its boot.
     pub has_unready_node: bool,
-    /// Whether this node is handing it over.
+    /// Whether this node is handing the address over.
     pub is_leaving: bool,
     /// Ports in host mode that other candidates serve, and this node does not.
     pub closed_ports: std::collections::BTreeSet<u16>,
-    /// This node's interface for it, if it is eligible and has one.
+    /// This node's interface for the address, if the node is eligible and has one.
     pub link: Option<Link>,
-    /// Why this node cannot hold it although it is eligible.
+    /// Why this node cannot hold the address although it is eligible.
     pub obstacle: Option<String>,
     /// Why this node's hook has failed lately.
     pub hook_failure: Option<String>,
@@ -42,8 +42,8 @@ pub struct AddressStatus {
 pub struct HolderStatus {
     /// The node.
     pub node: NodeId,
-    /// The result of its hook.
+    /// The result of the node's hook.
     pub hook: HookState,
-    /// Whether its daemon is stopped or hangs.
+    /// Whether the node's daemon is stopped or hangs.
     pub is_absent: bool,
 }

@@ -18,7 +18,7 @@ const QUIET_TIMEOUT: Duration = Duration::from_secs(5);
 const ANSWER_TIMEOUT: Duration = Duration::from_mins(1);
 /// A client that still takes turns with the task after so long reuses its connection, and waiting does not end that.
 const REUSE_DELAY: Duration = Duration::from_secs(2);
-/// Until then the signal waits for a moment between the requests of such clients.
+/// For so long the signal waits for a moment between the requests of clients that reuse their connections.
 const REUSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Such a connection is between two requests once its answer has paused for so long. An answer may have pauses too, so the time
 /// falls from the first value to the second, and the longest pause comes first.
@@ -29,7 +29,7 @@ const GAP_HALF_LIFE: Duration = Duration::from_millis(750);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cover {
     None,
-    /// They wait until the service has woken again.
+    /// The clients wait until the service has woken again.
     Held,
     OtherTasks,
 }
@@ -37,9 +37,9 @@ pub(crate) enum Cover {
 /// A stopping task at one moment.
 pub(crate) struct Usage {
     pub(crate) cover: Cover,
-    /// The time since a task of another service last dialled its own address, and would not reach another task there.
+    /// The time since a task of another service last dialled this task's own address, and would not reach another task there.
     pub(crate) dialled_ago: Option<Duration>,
-    /// Whether it has been dialled only by proxies, which now reach other tasks at its address.
+    /// Whether the task has been dialled only by proxies, which now reach other tasks at its address.
     pub(crate) is_substituted: bool,
     pub(crate) connections: Vec<Accepted>,
 }
@@ -67,14 +67,14 @@ impl fmt::Display for Wait {
 pub(crate) struct PlannedStop {
     /// See [`discovery_time`].
     discovery: [Duration; 2],
-    /// Whether its labels say that a proxy lists it. The first visitor in a while often comes right after a deployment.
+    /// Whether the service's labels say that a proxy lists the task. The first visitor in a while often comes right after a deployment.
     is_listed: bool,
-    /// Whether its owner has asked for the time of discovery.
+    /// Whether the service's owner has asked for the time of discovery.
     always_waits: bool,
     grace: Duration,
     /// Whether no process handles the signal. Any other program knows better when a connection may end.
     pub(crate) is_abrupt: bool,
-    /// When it began to finish its requests.
+    /// When the task began to finish its requests.
     finishes_since: Duration,
 }
 

@@ -54,15 +54,15 @@ pub(crate) fn poll_interval(age: Duration) -> Duration {
 }
 
 impl Listeners {
-    /// Those in the network namespace of a process; none if it has exited.
+    /// The listeners in the network namespace of a process; none if it has exited.
     pub(crate) async fn of(pid: u32, list: fn() -> Vec<sockets::Listening>) -> Self {
         let list = move || netns::enter(Path::new(&format!("/proc/{pid}/ns/net")), list);
         let all = tokio::task::spawn_blocking(list).await.ok().and_then(Result::ok).unwrap_or_default();
-        let (tcp, udp): (Vec<_>, Vec<_>) =
-            all.iter().filter(|it| !it.address.is_loopback()).partition(|it| it.table.starts_with("tcp"));
+        let outward = all.iter().filter(|socket| !socket.address.is_loopback());
+        let (tcp, udp): (Vec<_>, Vec<_>) = outward.partition(|socket| socket.table.starts_with("tcp"));
         Self {
-            tcp: tcp.iter().map(|it| it.port).collect(),
-            has_udp: udp.iter().any(|it| it.port < FIRST_EPHEMERAL_PORT),
+            tcp: tcp.iter().map(|socket| socket.port).collect(),
+            has_udp: udp.iter().any(|socket| socket.port < FIRST_EPHEMERAL_PORT),
         }
     }
 
@@ -85,11 +85,12 @@ impl Expected {
         let any_within = match load::policy(task, assignments) {
             None => Duration::ZERO,
             Some(policy) if policy.needs(Metric::Connections) || !targets.is_empty() => WAKE_TIMEOUT,
-            // It may be a worker without any listener.
+            // The task may be a worker without any listener.
             Some(_) => LISTEN_TIMEOUT,
         };
         let others = assignments.serving_beside(task).filter(|_| task.job_iteration.is_none());
-        let known = others.map(|it| BTreeSet::from_iter(it.listeners.iter().copied())).reduce(|all, next| &all & &next);
+        let known =
+            others.map(|other| BTreeSet::from_iter(other.listeners.iter().copied())).reduce(|all, next| &all & &next);
         Self { known: known.unwrap_or_default(), targets, any_within }
     }
 

@@ -14,7 +14,7 @@ use super::ipv6;
 use super::veth::VethSpec;
 use crate::Host;
 
-/// Its name in the data path. Too short to collide with a network id.
+/// The network's name in the data path. Too short to collide with a network id.
 pub(crate) const NAME: &str = "own";
 /// Below the ingress VNI and all allocated ones.
 const VNI: u32 = 4094;
@@ -117,7 +117,7 @@ pub(crate) fn veth_spec(
     }
 }
 
-/// This network in the desired state.
+/// The bridge network in the desired state.
 pub(crate) fn network(mtu: u32) -> Network {
     Network {
         name: NAME.to_owned(),

@@ -139,7 +139,7 @@ impl TaskDns {
         for task in gone {
             if let Some((stop, view)) = self.served.remove(&task) {
                 stop.cancel();
-                let client = assignments.tasks.get(&task).and_then(|it| flow_name(assignments, &it.task));
+                let client = assignments.tasks.get(&task).and_then(|assigned| flow_name(assignments, &assigned.task));
                 if let Some((client, remains)) = client.zip(view.remains()) {
                     self.ended.retain(|(other, _)| *other != client);
                     self.ended.truncate(MAX_ENDED - 1);
@@ -156,7 +156,8 @@ impl TaskDns {
     fn views_by_client(&self, assignments: &Assignments) -> BTreeMap<String, Vec<Arc<View>>> {
         let mut views = BTreeMap::<_, Vec<_>>::new();
         for (task, (_, view)) in &self.served {
-            let Some(client) = assignments.tasks.get(task).and_then(|it| flow_name(assignments, &it.task)) else {
+            let Some(client) = assignments.tasks.get(task).and_then(|assigned| flow_name(assignments, &assigned.task))
+            else {
                 continue;
             };
             views.entry(client).or_default().push(Arc::clone(view));
@@ -348,7 +349,8 @@ fn starting_siblings(awaited: &[&Backend], task: &Task) -> Vec<(String, Vec<IpAd
     let siblings = awaited.iter().filter(|backend| backend.service == task.service_id);
     let first = siblings.flat_map(|backend| backend.networks.first());
     let addresses = Vec::from_iter(first.flat_map(|attachment| &attachment.addresses).map(|cidr| cidr.address));
-    let names = [&task.service_name].into_iter().chain(task.networks.iter().take(1).flat_map(|it| &it.aliases));
+    let names =
+        [&task.service_name].into_iter().chain(task.networks.iter().take(1).flat_map(|attachment| &attachment.aliases));
     let names = names.filter(|_| !addresses.is_empty()).flat_map(|name| [name.clone(), format!("tasks.{name}")]);
     names.map(|name| (name, addresses.clone())).collect()
 }
@@ -363,9 +365,12 @@ fn records(assignments: &Assignments, gossip_state: &GossipState) -> Records {
         backends.filter(|backend| !gossip_state.stopped.contains(&backend.id))
     };
     let is_dead = |backend: &Backend| gossip_state.dead.contains(&backend.node);
-    let living: BTreeSet<_> = serving().filter(|backend| !is_dead(backend)).filter_map(|it| it.service).collect();
+    let living: BTreeSet<_> =
+        serving().filter(|backend| !is_dead(backend)).filter_map(|backend| backend.service).collect();
     // A client outlasts a short outage, but not a name that does not exist.
-    for backend in serving().filter(|it| !is_dead(it) || it.service.is_none_or(|service| !living.contains(&service))) {
+    for backend in serving()
+        .filter(|backend| !is_dead(backend) || backend.service.is_none_or(|service| !living.contains(&service)))
+    {
         // Tasks in the `host` network use the host's DNS.
         for attachment in backend.networks.iter().filter(|attachment| attachment.network_id != HOST_ID) {
             if let Some(service) = backend.service {
@@ -386,7 +391,8 @@ fn records(assignments: &Assignments, gossip_state: &GossipState) -> Records {
         let own = service.networks.iter().map(|network| network.network_id).filter(|network| *network != HOST_ID);
         let own: BTreeSet<_> = own.collect();
         for network in own {
-            let aliases = service.networks.iter().filter(|it| it.network_id == network).flat_map(|it| &it.aliases);
+            let attachments = service.networks.iter().filter(|attachment| attachment.network_id == network);
+            let aliases = attachments.flat_map(|attachment| &attachment.aliases);
             let mut names = vec![service.name.clone()];
             names.extend(aliases.filter(|alias| **alias != service.name).cloned());
             let vips = match service.mode {

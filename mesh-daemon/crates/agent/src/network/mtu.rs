@@ -50,5 +50,6 @@ fn by_link(desired: &Desired, host: &Host) -> BTreeMap<String, Mtus> {
     let networks: BTreeMap<_, _> = desired.networks.iter().map(|network| (&network.name, network.mtu)).collect();
     let of =
         |network: u32| Mtus { network, outside: network.min(host.outside_mtu), link: network.max(host.largest_mtu) };
-    desired.endpoints.iter().filter_map(|it| Some((it.link.clone()?, of(*networks.get(&it.network)?)))).collect()
+    let endpoints = desired.endpoints.iter();
+    endpoints.filter_map(|endpoint| Some((endpoint.link.clone()?, of(*networks.get(&endpoint.network)?)))).collect()
 }

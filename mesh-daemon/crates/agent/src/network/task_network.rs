@@ -16,17 +16,17 @@ pub(crate) type TaskLinks = watch::Receiver<BTreeMap<TaskId, TaskNetwork>>;
 pub(crate) struct TaskNetwork {
     /// Host-side veth names, in the order of their numbers.
     pub(crate) names: Vec<String>,
-    /// Its network namespace.
+    /// The task's network namespace.
     pub(crate) netns: PathBuf,
-    /// Its addresses in the bridge network, if any.
+    /// The task's addresses in the bridge network, if any.
     pub(crate) own: Vec<Cidr>,
-    /// Its host-mode ports.
+    /// The task's host-mode ports.
     pub(crate) ports: Vec<Port>,
-    /// The link to which its ports are pinned, if any.
+    /// The link to which the task's ports are pinned, if any.
     pub(crate) pinned_link: Option<String>,
-    /// Whether its egress links have the addresses of [`super::ipv6`].
+    /// Whether the task's egress links have the addresses of [`super::ipv6`].
     pub(crate) has_derived_ipv6: bool,
-    /// Whether its node has restarted it, or created it again. The assignments then list it as a backend before it is ready.
+    /// Whether this node has restarted the task, or created it again. The assignments then list it as a backend before it is ready.
     pub(crate) is_restarted: bool,
     pub(crate) readiness: Readiness,
 }
@@ -34,12 +34,12 @@ pub(crate) struct TaskNetwork {
 /// Who may send connections to a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Readiness {
-    /// Nobody any more. The managers count it as running until it has stopped.
+    /// Nobody any more. The managers count the task as running until it has stopped.
     Unhealthy,
     /// Nobody yet.
     Starting,
-    /// Its own node: the task accepts them.
+    /// The task's own node: the task accepts connections.
     Listening,
-    /// All nodes: the local data path has it as a backend.
+    /// All nodes: the local data path has the task as a backend.
     Linked,
 }

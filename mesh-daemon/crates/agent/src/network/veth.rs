@@ -43,7 +43,7 @@ pub(crate) struct VethSpec {
     pub(crate) link_mtu: u32,
     /// Interface alias of the host side.
     pub(crate) alias: Option<String>,
-    /// Whether it keeps the default routes, whatever other links there are.
+    /// Whether the link keeps the default routes, whatever other links there are.
     pub(crate) is_pinned: bool,
 }
 
@@ -230,7 +230,9 @@ impl VethManager {
             let is_named = |number: &usize| link.attributes.contains(&LinkAttribute::IfName(task_name(*number)));
             let Some(number) = (0..MAX_LINKS).find(is_named) else { continue };
             let own = || addresses.iter().filter(|address| address.header.index == link.header.index);
-            let has = |cidr: &Cidr| own().any(|it| it.attributes.contains(&AddressAttribute::Address(cidr.address)));
+            let has = |cidr: &Cidr| {
+                own().any(|address| address.attributes.contains(&AddressAttribute::Address(cidr.address)))
+            };
             // A container may have IPv6 switched off.
             let fits = |spec: &VethSpec| {
                 spec.number == number && (spec.addresses.is_empty() || spec.addresses.iter().any(has))
@@ -338,7 +340,7 @@ pub(crate) async fn set_mtus(netns: &Path, name: &str, mtus: Mtus) -> Result<(),
         return Ok(());
     };
     let at = link.header.index;
-    if link.attributes.iter().any(|it| matches!(it, LinkAttribute::Mtu(mtu) if *mtu < mtus.link)) {
+    if link.attributes.iter().any(|attribute| matches!(attribute, LinkAttribute::Mtu(mtu) if *mtu < mtus.link)) {
         let (outside, _driver) = connect()?;
         set(&outside, LinkUnspec::new_with_name(name).mtu(mtus.link).build(), "raise the MTU of the node's end")
             .await?;
@@ -351,7 +353,9 @@ pub(crate) async fn set_mtus(netns: &Path, name: &str, mtus: Mtus) -> Result<(),
             continue;
         }
         route.header.flags &= RouteFlags::Onlink;
-        route.attributes.retain(|it| !matches!(it, RouteAttribute::Metrics(_) | RouteAttribute::CacheInfo(_)));
+        route
+            .attributes
+            .retain(|attribute| !matches!(attribute, RouteAttribute::Metrics(_) | RouteAttribute::CacheInfo(_)));
         inside.route().add(with_mtu(route, wanted)).replace().execute().await.map_err(failed)?;
     }
     Ok(())
@@ -361,7 +365,9 @@ pub(crate) async fn set_mtus(netns: &Path, name: &str, mtus: Mtus) -> Result<(),
 fn is_outdated(route: &RouteMessage, wanted: u32) -> bool {
     let differs = |metric: &RouteMetric| matches!(metric, RouteMetric::Mtu(mtu) if *mtu != wanted);
     let is_own = route.header.protocol == RouteProtocol::Static && !route.header.flags.contains(RouteFlags::Cloned);
-    is_own && route.attributes.iter().any(|it| matches!(it, RouteAttribute::Metrics(all) if all.iter().any(differs)))
+    let has_other_mtu =
+        |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Metrics(all) if all.iter().any(differs));
+    is_own && route.attributes.iter().any(has_other_mtu)
 }
 
 async fn add_address(inside: &Handle, link: u32, cidr: Cidr) -> Result<(), rtnetlink::Error> {
@@ -508,7 +514,8 @@ async fn add_reply_routes(inside: &Handle, number: usize, veth_spec: &VethSpec) 
     let table = FIRST_REPLY_TABLE.saturating_add(u32::try_from(number).unwrap_or(0));
     let refused = |source| VethError::Netlink { what: format!("add reply routes for {}", task_name(number)), source };
     for cidr in &veth_spec.addresses {
-        let Some(gateway) = veth_spec.gateways.iter().find(|it| it.is_ipv4() == cidr.address.is_ipv4()) else {
+        let Some(gateway) = veth_spec.gateways.iter().find(|gateway| gateway.is_ipv4() == cidr.address.is_ipv4())
+        else {
             continue;
         };
         for mut reply_route in

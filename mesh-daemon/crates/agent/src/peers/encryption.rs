@@ -23,14 +23,16 @@ pub(crate) type Stages = BTreeMap<NodeId, PairEncryption>;
 /// The nodes with which this one should encrypt, and how far it does, given the steps that it has `taken`.
 pub(crate) fn stages(assignments: &Assignments, own: NodeId, taken: &Stages) -> Stages {
     let encrypt = assignments.settings().encrypt;
-    let (vteps, onset) = assignments.members.get(&own).map_or((&[][..], Onset::Unable), |it| (&it.vteps, it.onset));
-    let others = assignments.members.values().filter(|it| it.id != own && encrypt.applies(vteps, &it.vteps));
+    let (vteps, onset) =
+        assignments.members.get(&own).map_or((&[][..], Onset::Unable), |member| (&member.vteps, member.onset));
+    let others =
+        assignments.members.values().filter(|member| member.id != own && encrypt.applies(vteps, &member.vteps));
     let first = |other: Onset| match (onset.min(other), onset.max(other)) {
         (_, Onset::AtOnce) => PairEncryption::Required,
         (Onset::Unable, _) => PairEncryption::Off,
         (Onset::AfterProbe | Onset::AtOnce, _) => PairEncryption::Probing,
     };
-    others.map(|it| (it.id, first(it.onset).max(taken.get(&it.id).copied().unwrap_or_default()))).collect()
+    others.map(|other| (other.id, first(other.onset).max(taken.get(&other.id).copied().unwrap_or_default()))).collect()
 }
 
 /// The stage after echoes with these bits.

@@ -32,19 +32,24 @@ pub(crate) fn gone(assignments: &Assignments, silent: &BTreeSet<NodeId>) -> BTre
         backend.service.and(backend.name.rsplit_once('.')).map(|(slot, _)| slot)
     }
     let all = || assignments.backends.values().take_while(|_| !silent.is_empty());
-    let filled = BTreeSet::from_iter(all().filter(|it| it.serves()).filter_map(slot));
-    let given_up = all().filter(|it| it.is_non_serving && silent.contains(&it.node));
-    given_up.filter(|it| it.draining || slot(it).is_some_and(|slot| filled.contains(slot))).map(|it| it.id).collect()
+    let filled = BTreeSet::from_iter(all().filter(|backend| backend.serves()).filter_map(slot));
+    let given_up = all().filter(|backend| backend.is_non_serving && silent.contains(&backend.node));
+    given_up
+        .filter(|backend| backend.draining || slot(backend).is_some_and(|slot| filled.contains(slot)))
+        .map(|backend| backend.id)
+        .collect()
 }
 
 pub(crate) fn endangered(assignments: &Assignments, gossip_state: &GossipState) -> Endangered {
     let all = assignments.backends.values().take_while(|_| !gossip_state.dead.is_empty());
     let entry = |backend: &Backend| {
         let service = backend.service.and_then(|id| assignments.services.get(&id));
-        let vips = service.into_iter().flat_map(|it| &it.endpoint.vips).map(|vip| vip.address.address);
+        let vips = service.into_iter().flat_map(|service| &service.endpoint.vips).map(|vip| vip.address.address);
         (backend.id, (backend.is_non_serving, backend.addresses().chain(vips).collect()))
     };
-    all.filter(|it| gossip_state.dead.contains(&it.node) && !gossip_state.gone.contains(&it.id)).map(entry).collect()
+    all.filter(|backend| gossip_state.dead.contains(&backend.node) && !gossip_state.gone.contains(&backend.id))
+        .map(entry)
+        .collect()
 }
 
 /// Asks the connections of local tasks and of outside clients to each endangered task whose fate changes, until the sender is dropped.
@@ -64,8 +69,9 @@ pub(crate) async fn follow(
             continue;
         }
         let peers = BTreeSet::from_iter(changed_at.keys().copied());
-        let spaces =
-            Vec::from_iter(links.borrow().values().filter(|it| !it.names.is_empty()).map(|it| it.netns.clone()));
+        let spaces = Vec::from_iter(
+            links.borrow().values().filter(|linked| !linked.names.is_empty()).map(|linked| linked.netns.clone()),
+        );
         let pins = pins.clone();
         // A task may have ended meanwhile.
         let solicit = move || {
@@ -100,7 +106,8 @@ fn a_task_is_gone_once_its_host_is_silent_and_it_cannot_return() {
         ("its node is not down yet", true, false, false, 1, 0),
     ] {
         let both = [Backend { is_non_serving, draining, ..backend(1, 1) }, backend(2, other_slot)];
-        let assignments = Assignments { backends: both.map(|it| (it.id, it)).into(), ..Assignments::default() };
+        let assignments =
+            Assignments { backends: both.map(|backend| (backend.id, backend)).into(), ..Assignments::default() };
         let silent = BTreeSet::from_iter(is_silent.then_some(NodeId::from_u128(1)));
         assert_eq!(gone(&assignments, &silent).len(), expected, "{what}");
     }

@@ -108,8 +108,9 @@ impl Peers {
     /// Tells gossip of the assigned members, and returns what it knows of them.
     pub(super) fn follow(&mut self, assignments: &Assignments, has_session: bool) -> GossipState {
         let others = assignments.members.values().filter(|member| member.id != self.own);
-        let peers = others
-            .filter_map(|it| Some(Peer { node: NodeKey(it.id.to_u128()), address: it.gossip?, generation: None }));
+        let peers = others.filter_map(|member| {
+            Some(Peer { node: NodeKey(member.id.to_u128()), address: member.gossip?, generation: None })
+        });
         let peers: Vec<_> = peers.collect();
         if peers != self.known {
             let is_removed = |peer: &&Peer| !assignments.members.contains_key(&NodeId::from_u128(peer.node.0));
@@ -130,18 +131,21 @@ impl Peers {
             self.leader_timeout = gossip::MAX_RESTART_GRACE;
         }
         let is_known = |peer: &Peer| {
-            members.get(&peer.node).is_some_and(|it| it.liveness == Liveness::Down || !it.metadata.is_empty())
+            members
+                .get(&peer.node)
+                .is_some_and(|member| member.liveness == Liveness::Down || !member.metadata.is_empty())
         };
         self.is_settled |= has_session || age >= ANSWER_TIMEOUT + PROBE_TIMEOUT || self.known.iter().all(is_known);
         // A node that reaches the leader and has heard nobody is behind a firewall for gossip.
         let is_blind = leader_knows && !members.values().any(gossip::Member::was_heard);
         let mut state = if is_blind { GossipState::default() } else { gossip_state(&members, assignments) };
-        self.unconfirmed
-            .retain(|node| members.get(&NodeKey(node.to_u128())).is_some_and(|it| !is_blind && !has_reported(it)));
+        self.unconfirmed.retain(|node| {
+            members.get(&NodeKey(node.to_u128())).is_some_and(|member| !is_blind && !has_reported(member))
+        });
         self.unconfirmed.extend(&state.dead);
         state.unconfirmed.clone_from(&self.unconfirmed);
         let hosts = BTreeSet::from_iter(
-            assignments.backends.values().map(|it| it.node).filter(|node| state.dead.contains(node)),
+            assignments.backends.values().map(|backend| backend.node).filter(|node| state.dead.contains(node)),
         );
         let silent = self
             .silent_hosts
@@ -175,9 +179,11 @@ impl Peers {
                 && !backend.is_non_serving
                 && !backend.draining
         };
-        let is_unhealthy = |task: &TaskId| links.get(task).is_some_and(|it| it.readiness == Readiness::Unhealthy);
+        let is_unhealthy =
+            |task: &TaskId| links.get(task).is_some_and(|linked| linked.readiness == Readiness::Unhealthy);
         let is_below = |task: &TaskId, readiness| {
-            is_unhealthy(task) || links.get(task).is_none_or(|it| it.is_restarted && it.readiness < readiness)
+            is_unhealthy(task)
+                || links.get(task).is_none_or(|linked| linked.is_restarted && linked.readiness < readiness)
         };
         // The local data path comes first, or it would refuse the clients that peers send.
         let backends = assignments.backends.values().filter(serves).map(|backend| backend.id);
@@ -231,7 +237,7 @@ fn has_reported(member: &gossip::Member) -> bool {
 /// The nodes to probe. Encrypted networks use another protocol, so VXLAN may be closed on purpose if no task is in any other.
 fn targets(members: &Members, assignments: &Assignments) -> Targets {
     let attachments = assignments.backends.values().flat_map(|backend| &backend.networks);
-    let mut networks = attachments.filter_map(|it| assignments.networks.get(&it.network_id));
+    let mut networks = attachments.filter_map(|attachment| assignments.networks.get(&attachment.network_id));
     if !networks.any(|network| network.vni.is_some() && !network.spec.is_encrypted()) {
         return Targets::new();
     }

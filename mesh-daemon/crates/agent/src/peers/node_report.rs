@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 /// Stopped tasks that fit into a report. A node with more reports that it is draining.
 const MAX_STOPPED: usize = 35;
-/// Services with ports in host mode that fit into it. Those with higher ports move no address.
+/// Services with ports in host mode that fit into a report. Those with higher ports move no address.
 const MAX_HOST_PORTS: usize = 6;
 /// How long a stopped task stays in the report after this node's assignments have dropped it. When a manager returns, its
 /// own node has new assignments before the others do.
@@ -28,24 +28,24 @@ const PADDING_BYTES: usize = 32;
 /// A node's gossip metadata. Fields are appended, never changed, and zero bytes must decode as their default.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeReport {
-    /// Its gossip generation at the time. With another one, the report is from before a restart or a partition.
+    /// The node's gossip generation at the time. With another one, the report is from before a restart or a partition.
     pub(crate) generation: u64,
-    /// Its restart grace period, in seconds.
+    /// The node's restart grace period, in seconds.
     pub(crate) grace: u8,
-    /// The floating addresses that it can hold.
+    /// The floating addresses that the node can hold.
     pub(crate) offers: Vec<Offer>,
-    /// Whether its tasks should get no new connections.
+    /// Whether the node's tasks should get no new connections.
     pub(crate) is_draining: bool,
-    /// Its tasks that do not serve, although its assignments say so or lately did.
+    /// The node's tasks that do not serve, although its assignments say so or lately did.
     stopped: Vec<[u8; 4]>,
-    /// Whether it has offers, and has had no session with the managers for some seconds.
+    /// Whether the node has offers, and has had no session with the managers for some seconds.
     pub(crate) is_unmanaged: bool,
     /// How many at the start of `stopped` are unhealthy, and have yet to exit.
     unhealthy: u8,
     pub(crate) tunnels: TunnelState,
-    /// The lowest port in host mode of each service that serves on it, if it has offers.
+    /// The lowest port in host mode of each service that serves on the node, if that has offers.
     host_ports: Vec<[u8; 2]>,
-    /// Its tasks that are [doubted](crate::outliers), as far as `stopped` leaves room.
+    /// The node's tasks that are [doubted](crate::outliers), as far as `stopped` leaves room.
     doubted: Vec<[u8; 4]>,
     /// How many at the start of `doubted` are sick.
     sick: u8,
@@ -56,13 +56,13 @@ pub(crate) struct NodeReport {
 /// What a node says of its [tunnels](super::tunnels).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum TunnelState {
-    /// Its version echoes no probe.
+    /// The node's version echoes no probe.
     #[default]
     Unknown,
-    /// Its programs may not be loaded.
+    /// The node's programs may not be loaded.
     Starting,
     Sound,
-    /// Most of its own probes are lost.
+    /// Most of the node's own probes are lost.
     Isolated,
 }
 
@@ -72,12 +72,12 @@ pub(crate) struct Offer {
     /// A hash of the address.
     pub(crate) key: [u8; 4],
     pub(crate) holds: bool,
-    /// It wants the address only if no other node does.
+    /// The node wants the address only if no other node does.
     pub(crate) is_reluctant: bool,
-    /// One of its ports in host mode has lost its task, it does not reach a published service that others do, or another node
+    /// One of the node's ports in host mode has lost its task, it does not reach a published service that others do, or another node
     /// has ports or tunnels that it lacks.
     pub(crate) lacks_port: bool,
-    /// It has lately seen less than half of the eligible nodes, so a holder on the other side has served the clients.
+    /// The node has lately seen less than half of the eligible nodes, so a holder on the other side has served the clients.
     pub(crate) was_cut_off: bool,
     pub(crate) hook: HookState,
 }
@@ -89,7 +89,7 @@ fn key_of(task: TaskId) -> [u8; 4] {
 }
 
 impl NodeReport {
-    /// None if the member has sent none.
+    /// A member's report, if it has sent one.
     pub(crate) fn of(member: &gossip::Member) -> Option<Self> {
         Self::decode(&member.metadata)
     }
@@ -134,7 +134,7 @@ pub(crate) struct Broadcaster {
 pub(crate) struct LocalBackends {
     pub(crate) serving: BTreeSet<TaskId>,
     pub(crate) stopped: BTreeSet<TaskId>,
-    /// Those of `stopped` that are unhealthy, and have yet to exit.
+    /// The tasks of `stopped` that are unhealthy, and have yet to exit.
     pub(crate) unhealthy: BTreeSet<TaskId>,
     /// Those of `serving` that are sick, and those that are suspect.
     pub(crate) doubted: [BTreeSet<TaskId>; 2],

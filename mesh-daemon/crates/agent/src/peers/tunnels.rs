@@ -76,7 +76,8 @@ impl Rounds {
         }
         self.misses_most = if trusted == 0 { self.misses_most } else { 2 * missed > trusted };
         let is_broken = |record: &Record| record.misses >= if record.has_worked { MAX_MISSES } else { 2 * MAX_MISSES };
-        let broken = BTreeSet::from_iter(self.records.iter().filter(|(_, it)| is_broken(it)).map(|(node, _)| *node));
+        let broken =
+            BTreeSet::from_iter(self.records.iter().filter(|(_, record)| is_broken(record)).map(|(node, _)| *node));
         let suspects = self.records.values().filter(|record| record.misses > 0).count();
         let is_isolated = !broken.is_empty() && 2 * suspects > targets.len();
         Tunnels { own: if is_isolated { TunnelState::Isolated } else { TunnelState::Sound }, broken }
@@ -138,18 +139,19 @@ impl Probes {
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
             let (before, sent, targets) = (take(&mut asked), take(&mut probed), self.targets.borrow().clone());
-            let own = self.desired.borrow().as_ref().map(|it| SocketAddr::new(it.node.vtep, it.node.vxlan_port));
+            let endpoint = |Desired { node, .. }: &Desired| SocketAddr::new(node.vtep, node.vxlan_port);
+            let own = self.desired.borrow().as_ref().map(endpoint);
             let Some(own) = own.filter(|_| self.datapath.borrow().is_working()) else { continue };
             let Some(mut prober) = Prober::open(&self.pins, own.ip()) else { continue };
             let echoes = BTreeMap::from_iter(sent.into_iter().map(|(node, vtep)| (node, prober.take_echo(vtep))));
             let has_echo = |node| echoes.get(&node).is_some_and(|bits| *bits != 0);
-            self.publish(rounds.judge(&targets, &Vec::from_iter(before.into_iter().map(|it| (it, has_echo(it))))))
-                .await;
+            let results = Vec::from_iter(before.into_iter().map(|node| (node, has_echo(node))));
+            self.publish(rounds.judge(&targets, &results)).await;
             let stages = self.desired_status.borrow().stages.clone();
             self.take_steps(&stages, &echoes).await;
             let mut send = |node, is_encrypted| {
                 let vteps = self.assignments.borrow().members.get(&node)?.vteps.clone();
-                let to = SocketAddr::new(vteps.into_iter().find(|it| it.is_ipv4() == own.is_ipv4())?, own.port());
+                let to = SocketAddr::new(vteps.into_iter().find(|vtep| vtep.is_ipv4() == own.is_ipv4())?, own.port());
                 probed.insert(node, to.ip());
                 if is_encrypted { esp.send(own.ip(), to, INGRESS_VNI) } else { prober.send(to, INGRESS_VNI) }.ok()
             };
@@ -219,7 +221,8 @@ mod tests {
     #[test]
     fn a_node_without_tunnels_is_found_within_seconds_at_any_size_and_a_sound_one_costs_eight_probes() {
         for size in [3, 30, 1000] {
-            let mut targets = Targets::from_iter((0..size).map(|it| (NodeId::from_u128(it), TunnelState::Sound)));
+            let mut targets =
+                Targets::from_iter((0..size).map(|number| (NodeId::from_u128(number), TunnelState::Sound)));
             let (rounds, sound) =
                 (&mut Rounds::default(), Tunnels { own: TunnelState::Sound, broken: BTreeSet::new() });
             assert_eq!(play(rounds, &targets, 130, |_| true), (sound.clone(), targets.len().min(8)));

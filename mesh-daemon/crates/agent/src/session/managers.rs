@@ -23,7 +23,7 @@ pub trait Managers: Send + Sync {
     /// If it cannot be made.
     fn link(&self, address: &str) -> Result<ManagerClient, RpcError>;
 
-    /// The same with a connection of its own, for bulk transfers.
+    /// A connection to the manager at an address that no other caller shares, for bulk transfers.
     ///
     /// # Errors
     /// The address is invalid.

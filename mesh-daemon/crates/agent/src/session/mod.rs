@@ -83,7 +83,7 @@ pub(super) enum SessionMessage {
 #[derive(Clone)]
 pub(super) struct Session {
     pub(super) managers: Arc<dyn Managers>,
-    /// None in a simulation.
+    /// The runtime, for the inventory. A simulation has none.
     pub(super) runtime: Option<Arc<dyn Runtime>>,
     pub(super) announcement: watch::Receiver<Announcement>,
     pub(super) reporter: StatusReporter,
@@ -332,7 +332,7 @@ impl Session {
                 *heartbeat = tokio::time::interval(Duration::from_millis(heartbeat_ms.max(100).into()));
                 return match format {
                     Some(format) if format < OLDEST_PEER => Err(older_leader()),
-                    // Its first assignments tell whether it is of 0.4. A session that is resumed has passed that test.
+                    // The leader's first assignments tell whether it is of 0.4. A session that is resumed has passed that test.
                     None if self.version == 0 => Ok(()),
                     Some(_) | None => {
                         self.follow(link);
@@ -406,7 +406,8 @@ impl Session {
     async fn send_inventory(&self, up: &mpsc::Sender<AgentMessage>) -> Result<(), RpcError> {
         let all = if let Some(runtime) = &self.runtime { runtime.list().await } else { Ok(Vec::new()) };
         let all = all.map_err(|error| RpcError::new(Code::Internal, chain(&error)))?;
-        let running = all.iter().filter(|it| matches!(it.state, State::Running { .. })).filter_map(|it| it.task);
+        let running = all.iter().filter(|container| matches!(container.state, State::Running { .. }));
+        let running = running.filter_map(|container| container.task);
         let assignments = self.assignments.borrow().clone();
         let inventory = inventory::of(&assignments, running.collect());
         send(up, AgentMessage::Inventory(json(&inventory))).await;
@@ -427,7 +428,8 @@ impl Session {
 /// Waits until the recovered swarm admits a worker that the `current` manager's side has drained for it. The worker would have gone there
 /// by itself, had it not reached the former managers first.
 async fn find_successor(managers: Arc<dyn Managers>, current: &str, record: Option<NodeRecord>) -> ManagerAddr {
-    let address = record.filter(|it| it.role == Role::Worker).and_then(|it| Some(it.replaced_by?.to_string()));
+    let address =
+        record.filter(|record| record.role == Role::Worker).and_then(|record| Some(record.replaced_by?.to_string()));
     let Some(address) = address.filter(|address| address != current) else { return std::future::pending().await };
     loop {
         tokio::time::sleep(SUCCESSOR_INTERVAL).await;

@@ -25,7 +25,9 @@ impl AgentSnapshot {
             }
             let Some(linked) = links.get(&task.id) else { continue };
             let overlays = task.networks.iter().enumerate();
-            let overlays = overlays.map(|(index, it)| (it.link.unwrap_or(index), Some(it.network_id), &it.addresses));
+            let overlays = overlays.map(|(index, attachment)| {
+                (attachment.link.unwrap_or(index), Some(attachment.network_id), &attachment.addresses)
+            });
             let bridge = task.bridge_link().map(|number| (number, None, &linked.own));
             for (number, network, addresses) in overlays.chain(bridge) {
                 let link = LocalLink { mac: task.id.mac(number), addresses: addresses.clone() };
@@ -33,7 +35,8 @@ impl AgentSnapshot {
             }
             local.ports.insert(task.id, linked.ports.clone());
         }
-        let overlays = assignments.networks.values().filter(|it| it.spec.ingress || used.contains(&it.id));
+        let overlays =
+            assignments.networks.values().filter(|network| network.spec.ingress || used.contains(&network.id));
         local.overlays = overlays.cloned().collect();
         local
     }
@@ -43,8 +46,10 @@ impl AgentSnapshot {
     pub fn network_peers(&self, network: NetworkId) -> Vec<PeerNode> {
         let assignments = &self.assignments.read();
         let is_ingress = assignments.networks.get(&network).is_some_and(|network| network.spec.ingress);
-        let is_attached = |backend: &&Backend| backend.networks.iter().any(|it| it.network_id == network);
-        let nodes: BTreeSet<_> = assignments.backends.values().filter(is_attached).map(|it| it.node).collect();
+        let is_attached =
+            |backend: &&Backend| backend.networks.iter().any(|attachment| attachment.network_id == network);
+        let nodes: BTreeSet<_> =
+            assignments.backends.values().filter(is_attached).map(|backend| backend.node).collect();
         assignments.members.values().filter(|member| is_ingress || nodes.contains(&member.id)).cloned().collect()
     }
 }

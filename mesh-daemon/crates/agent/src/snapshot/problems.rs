@@ -116,7 +116,7 @@ impl AgentSnapshot {
 /// The names of these nodes for a message. None if there is none.
 fn names<'a>(assignments: &Assignments, nodes: impl Iterator<Item = &'a NodeId>) -> Option<String> {
     const MAX_NAMED: usize = 5;
-    let names = BTreeSet::from_iter(nodes.filter_map(|it| Some(&*assignments.members.get(it)?.hostname)));
+    let names = BTreeSet::from_iter(nodes.filter_map(|node| Some(&*assignments.members.get(node)?.hostname)));
     let named = Vec::from_iter(names.iter().copied().take(MAX_NAMED)).join(", ");
     let more = if names.len() > MAX_NAMED { " and others" } else { "" };
     (!names.is_empty()).then(|| format!("{named}{more}"))

@@ -56,7 +56,7 @@ const VACANCY_INTERVAL: Duration = Duration::from_secs(27);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    Unable(Obstacle),
+    Unable(HoldObstacle),
     /// It waits for the offers of the others.
     Listening {
         since: Instant,
@@ -82,7 +82,7 @@ enum State {
 
 /// Why a node cannot hold the address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Obstacle {
+pub(super) enum HoldObstacle {
     Link,
     DataPath,
     Stranded,
@@ -150,7 +150,7 @@ pub(super) struct Observation<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Effects {
     /// The address belongs on its interface exactly if the offer holds it.
-    pub(super) offer: Result<Offer, Obstacle>,
+    pub(super) offer: Result<Offer, HoldObstacle>,
     pub(super) announces: bool,
     /// Whether to keep asking who else answers for the address.
     pub(super) probes: bool,
@@ -215,12 +215,12 @@ impl Observation<'_> {
         self.others.count > 0 && !self.hears && self.gateway == Some(false)
     }
 
-    fn obstacle(&self) -> Option<Obstacle> {
+    fn obstacle(&self) -> Option<HoldObstacle> {
         let all = [
-            (!self.has_link, Obstacle::Link),
-            (!self.is_held && !self.is_served, Obstacle::DataPath),
-            (!self.is_held && self.fitness.is_stranded, Obstacle::Stranded),
-            (!self.is_held && self.fitness.is_starting && self.others.has_holder(), Obstacle::Starting),
+            (!self.has_link, HoldObstacle::Link),
+            (!self.is_held && !self.is_served, HoldObstacle::DataPath),
+            (!self.is_held && self.fitness.is_stranded, HoldObstacle::Stranded),
+            (!self.is_held && self.fitness.is_starting && self.others.has_holder(), HoldObstacle::Starting),
         ];
         all.into_iter().find_map(|(applies, obstacle)| applies.then_some(obstacle))
     }
@@ -275,7 +275,7 @@ impl Tenure {
 
 impl Machine {
     pub(super) fn new(address: IpAddr, own: NodeId, has_hook: bool, now: Instant) -> Self {
-        let (state, hook) = (State::Unable(Obstacle::DataPath), has_hook.then(|| HookSchedule::new(now)));
+        let (state, hook) = (State::Unable(HoldObstacle::DataPath), has_hook.then(|| HookSchedule::new(now)));
         Self {
             address,
             own,
