@@ -20,9 +20,10 @@ const ANSWER_TIMEOUT: Duration = Duration::from_mins(1);
 const REUSE_DELAY: Duration = Duration::from_secs(2);
 /// For so long the signal waits for a moment between the requests of clients that reuse their connections.
 const REUSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Such a connection is between two requests once its answer has paused for so long. An answer may have pauses too, so the time
-/// falls from the first value to the second, and the longest pause comes first.
-const ANSWER_GAP: (Duration, Duration) = (Duration::from_millis(1280), Duration::from_millis(20));
+/// A reused connection is between two requests once its answer has paused for so long. An answer may have pauses too, so the time
+/// falls from this value to [`MIN_ANSWER_GAP`], and the longest pause comes first.
+const MAX_ANSWER_GAP: Duration = Duration::from_millis(1280);
+const MIN_ANSWER_GAP: Duration = Duration::from_millis(20);
 const GAP_HALF_LIFE: Duration = Duration::from_millis(750);
 
 /// Where the service's new clients go.
@@ -121,7 +122,8 @@ impl PlannedStop {
 
     pub(crate) fn is_between_requests(&self, connection: &Accepted, now: Duration) -> bool {
         let halvings = now.saturating_sub(self.finishes_since + REUSE_DELAY).div_duration_f64(GAP_HALF_LIFE);
-        !owes_answer(connection) && connection.sent_ago >= ANSWER_GAP.0.mul_f64((-halvings).exp2()).max(ANSWER_GAP.1)
+        let gap = MAX_ANSWER_GAP.mul_f64((-halvings).exp2()).max(MIN_ANSWER_GAP);
+        !owes_answer(connection) && connection.sent_ago >= gap
     }
 
     fn is_in_use(&self, connection: &Accepted, waited: Duration) -> bool {

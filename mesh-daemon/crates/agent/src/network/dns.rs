@@ -69,7 +69,7 @@ pub(crate) struct TaskDns {
     resolver: Arc<Resolver>,
     records: Records,
     networks: Networks,
-    served: BTreeMap<TaskId, (CancellationToken, Arc<View>)>,
+    served: BTreeMap<TaskId, TaskResolver>,
     /// The failed names of ended tasks, by service or container, the latest first.
     ended: VecDeque<(String, Arc<View>)>,
     servers: JoinSet<()>,
@@ -77,6 +77,12 @@ pub(crate) struct TaskDns {
     pins: Pins,
     supervisor: Supervisor,
     status: watch::Sender<DnsStatus>,
+}
+
+/// The running resolver of a local task.
+struct TaskResolver {
+    stop: CancellationToken,
+    view: Arc<View>,
 }
 
 impl TaskDns {
@@ -120,7 +126,7 @@ impl TaskDns {
         for (task, linked) in links {
             let Some(assigned) = assignments.tasks.get(task) else { continue };
             let networks = assigned.task.networks.iter().map(|attachment| key(attachment.network_id)).collect();
-            if let Some((_, view)) = self.served.get(task) {
+            if let Some(TaskResolver { view, .. }) = self.served.get(task) {
                 view.set(networks);
                 view.set_starting(starting_siblings(&awaited, &assigned.task));
                 // Only a standalone container changes its names and networks.
@@ -137,7 +143,7 @@ impl TaskDns {
         }
         let gone: Vec<_> = self.served.keys().filter(|task| !links.contains_key(task)).copied().collect();
         for task in gone {
-            if let Some((stop, view)) = self.served.remove(&task) {
+            if let Some(TaskResolver { stop, view }) = self.served.remove(&task) {
                 stop.cancel();
                 let client = assignments.tasks.get(&task).and_then(|assigned| flow_name(assignments, &assigned.task));
                 if let Some((client, remains)) = client.zip(view.remains()) {
@@ -155,7 +161,7 @@ impl TaskDns {
 
     fn views_by_client(&self, assignments: &Assignments) -> BTreeMap<String, Vec<Arc<View>>> {
         let mut views = BTreeMap::<_, Vec<_>>::new();
-        for (task, (_, view)) in &self.served {
+        for (task, TaskResolver { view, .. }) in &self.served {
             let Some(client) = assignments.tasks.get(task).and_then(|assigned| flow_name(assignments, &assigned.task))
             else {
                 continue;
@@ -222,7 +228,7 @@ impl TaskDns {
         }
         let (stop, supervisor) = (CancellationToken::new(), self.supervisor.clone());
         let (until, resolver) = (stop.clone(), Arc::clone(&self.resolver));
-        self.served.insert(task, (stop, Arc::clone(&view)));
+        self.served.insert(task, TaskResolver { stop, view: Arc::clone(&view) });
         self.servers.spawn(async move {
             if is_early {
                 until_datapath_ready(&pins).await;

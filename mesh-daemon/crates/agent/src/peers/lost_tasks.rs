@@ -23,8 +23,16 @@ use crate::network::task_network::TaskNetwork;
 const SOLICIT_INTERVAL: Duration = Duration::from_secs(3);
 const SOLICIT_DURATION: Duration = Duration::from_secs(30);
 
-/// The tasks of dead nodes that the data path still has: whether each is non-serving, and its addresses with those of its service.
-pub(crate) type Endangered = BTreeMap<TaskId, (bool, Vec<IpAddr>)>;
+/// The tasks of dead nodes that the data path still has.
+pub(crate) type Endangered = BTreeMap<TaskId, EndangeredTask>;
+
+/// A task of a dead node. A change of any field makes this node ask the task's connections.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct EndangeredTask {
+    is_non_serving: bool,
+    /// The task's addresses, and those of its service.
+    addresses: Vec<IpAddr>,
+}
 
 /// The tasks on silent hosts that will not serve again. One that may be reinstated counts only once its slot serves elsewhere.
 pub(crate) fn gone(assignments: &Assignments, silent: &BTreeSet<NodeId>) -> BTreeSet<TaskId> {
@@ -45,7 +53,8 @@ pub(crate) fn endangered(assignments: &Assignments, gossip_state: &GossipState) 
     let entry = |backend: &Backend| {
         let service = backend.service.and_then(|id| assignments.services.get(&id));
         let vips = service.into_iter().flat_map(|service| &service.endpoint.vips).map(|vip| vip.address.address);
-        (backend.id, (backend.is_non_serving, backend.addresses().chain(vips).collect()))
+        let addresses = backend.addresses().chain(vips).collect();
+        (backend.id, EndangeredTask { is_non_serving: backend.is_non_serving, addresses })
     };
     all.filter(|backend| gossip_state.dead.contains(&backend.node) && !gossip_state.gone.contains(&backend.id))
         .map(entry)
@@ -62,7 +71,7 @@ pub(crate) async fn follow(
     while !changed_at.is_empty() || endangered.changed().await.is_ok() {
         let now = endangered.borrow_and_update().clone();
         let changed = before.iter().filter(|(task, entry)| now.get(task) != Some(entry));
-        changed_at.extend(changed.flat_map(|(_, (_, addresses))| addresses).map(|address| (*address, Instant::now())));
+        changed_at.extend(changed.flat_map(|(_, task)| &task.addresses).map(|address| (*address, Instant::now())));
         changed_at.retain(|_, at: &mut Instant| at.elapsed() < SOLICIT_DURATION);
         before = now;
         if changed_at.is_empty() {

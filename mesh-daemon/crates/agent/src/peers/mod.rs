@@ -192,7 +192,7 @@ impl Peers {
         let doubts = self.doubts.borrow_and_update().clone();
         let doubted = doubts.keys().filter(|task| serving.contains(*task));
         let (suspects, sick) = doubted.partition(|task| doubts.get(*task) == Some(&Doubt::Suspect));
-        let local = LocalBackends { serving, stopped, unhealthy, doubted: [sick, suspects] };
+        let local = LocalBackends { serving, stopped, unhealthy, sick, suspects };
         self.broadcaster.put_tasks(
             &local,
             *self.draining.borrow(),
@@ -200,9 +200,8 @@ impl Peers {
         );
         state.stopped.extend(local.stopped.iter().filter(|task| is_below(task, Readiness::Listening)));
         state.unhealthy.extend(local.unhealthy);
-        let [sick, suspects] = local.doubted;
-        state.sick.extend(sick);
-        state.suspects.extend(suspects);
+        state.sick.extend(local.sick);
+        state.suspects.extend(local.suspects);
         let ejected = state.ejected(assignments);
         let sickness = |(task, doubt)| match doubt {
             Doubt::Sick(ailment) => Some((task, Sickness { ailment, is_ejected: ejected.contains(&task) })),

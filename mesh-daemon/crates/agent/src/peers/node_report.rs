@@ -136,8 +136,10 @@ pub(crate) struct LocalBackends {
     pub(crate) stopped: BTreeSet<TaskId>,
     /// The tasks of `stopped` that are unhealthy, and have yet to exit.
     pub(crate) unhealthy: BTreeSet<TaskId>,
-    /// Those of `serving` that are sick, and those that are suspect.
-    pub(crate) doubted: [BTreeSet<TaskId>; 2],
+    /// The tasks of `serving` that are sick.
+    pub(crate) sick: BTreeSet<TaskId>,
+    /// The tasks of `serving` that are suspect.
+    pub(crate) suspects: BTreeSet<TaskId>,
 }
 
 #[derive(Default)]
@@ -151,7 +153,8 @@ struct Parts {
 }
 
 impl Parts {
-    fn put_tasks(&mut self, LocalBackends { serving, stopped, unhealthy, doubted }: &LocalBackends, now: Instant) {
+    fn put_tasks(&mut self, backends: &LocalBackends, now: Instant) {
+        let LocalBackends { serving, stopped, unhealthy, sick, suspects } = backends;
         self.reported.retain(|task, at| !serving.contains(task) && now - *at < ENDED_MEMORY);
         self.reported.extend(stopped.iter().map(|task| (*task, now)));
         let ended = self.reported.keys().filter(|task| !stopped.contains(task));
@@ -160,7 +163,7 @@ impl Parts {
         self.next.unhealthy = listed.iter().map(|task| u8::from(unhealthy.contains(task))).sum();
         self.next.stopped = listed.into_iter().map(key_of).collect();
         // Without its suspects, the list could eject the tasks of an overloaded service.
-        let ([sick, suspects], room) = (doubted, MAX_STOPPED - self.next.stopped.len());
+        let room = MAX_STOPPED - self.next.stopped.len();
         let sick = Vec::from_iter(sick.iter().take(if sick.len() + suspects.len() <= room { room } else { 0 }));
         self.next.sick = sick.len() as u8;
         self.next.doubted = sick.into_iter().chain(suspects).take(room).copied().map(key_of).collect();

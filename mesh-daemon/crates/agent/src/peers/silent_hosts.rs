@@ -23,31 +23,38 @@ const MAX_HOSTS: usize = 256;
 /// The probes of the dead nodes.
 #[derive(Default)]
 pub(super) struct SilentHosts {
-    /// The gossip address of each, and its unanswered attempts in a row.
-    hosts: BTreeMap<NodeId, (SocketAddr, u32)>,
+    hosts: BTreeMap<NodeId, ProbedHost>,
     /// One round, with an attempt for each host.
     attempts: JoinSet<(NodeId, bool)>,
+}
+
+struct ProbedHost {
+    /// The host's gossip address.
+    address: SocketAddr,
+    /// The unanswered attempts in a row.
+    missed: u32,
 }
 
 impl SilentHosts {
     /// Probes these nodes from now on, and returns those that are silent.
     pub(super) fn follow(&mut self, dead: impl Iterator<Item = (NodeId, SocketAddr)>) -> BTreeSet<NodeId> {
-        let missed = |node| self.hosts.get(&node).map_or(0, |(_, missed)| *missed);
-        self.hosts = dead.take(MAX_HOSTS).map(|(node, address)| (node, (address, missed(node)))).collect();
-        self.hosts.iter().filter(|(_, (_, missed))| *missed >= MAX_ATTEMPTS).map(|(node, _)| *node).collect()
+        let missed = |node| self.hosts.get(&node).map_or(0, |host| host.missed);
+        self.hosts =
+            dead.take(MAX_HOSTS).map(|(node, address)| (node, ProbedHost { address, missed: missed(node) })).collect();
+        self.hosts.iter().filter(|(_, host)| host.missed >= MAX_ATTEMPTS).map(|(node, _)| *node).collect()
     }
 
     /// Waits until a host has become silent, or answers again. Cancelling it loses no result.
     pub(super) async fn changed(&mut self) {
         loop {
             if self.attempts.is_empty() {
-                for (&node, &(address, _)) in &self.hosts {
+                for (&node, &ProbedHost { address, .. }) in &self.hosts {
                     self.attempts.spawn(async move { (node, is_unanswered(address).await) });
                 }
             }
             let Some(attempt) = self.attempts.join_next().await else { return std::future::pending().await };
             let Ok((node, is_missed)) = attempt else { continue };
-            let Some((_, missed)) = self.hosts.get_mut(&node) else { continue };
+            let Some(ProbedHost { missed, .. }) = self.hosts.get_mut(&node) else { continue };
             let was_silent = *missed >= MAX_ATTEMPTS;
             *missed = if is_missed { missed.saturating_add(1) } else { 0 };
             if was_silent != (*missed >= MAX_ATTEMPTS) {

@@ -24,11 +24,13 @@ use crate::datapath::status::DatapathStatus;
 use crate::desired::INGRESS_VNI;
 use crate::desired::status::DesiredStatus;
 
-/// Has the verdict while a tunnel is broken, so that the next daemon sends no clients into it.
+/// The file that has the verdict while a tunnel is broken, so that the next daemon sends no clients into it.
 pub(crate) const FILE: &str = "tunnels.json";
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// The nodes that a round asks without a suspicion, and the same while this node misses most.
-const ROUND_SIZE: (usize, usize) = (8, 256);
+/// The nodes that a round asks without a suspicion.
+const ROUND_SIZE: usize = 8;
+/// The nodes that a round asks while this node misses most of its echoes.
+const MAX_ROUND_SIZE: usize = 256;
 /// Rounds without an echo after which a tunnel is broken. One that has never worked gets twice as many: its other end may still be
 /// learning of this node.
 const MAX_MISSES: u8 = 4;
@@ -90,7 +92,7 @@ impl Rounds {
         let (suspects, mut others): (Vec<_>, Vec<_>) =
             ready.partition(|(node, record)| record.misses > 0 || targets.get(node) == Some(&TunnelState::Isolated));
         others.sort_by_key(|(_, record)| record.round);
-        others.truncate(if self.misses_most { ROUND_SIZE.1 } else { ROUND_SIZE.0 });
+        others.truncate(if self.misses_most { MAX_ROUND_SIZE } else { ROUND_SIZE });
         let ask = |(node, record): (&NodeId, &mut Record)| {
             record.round = self.round;
             (*node, if (1..MAX_MISSES).contains(&record.misses) { REPETITIONS } else { 1 })
@@ -162,8 +164,8 @@ impl Probes {
             let is_switching = |stage| matches!(stage, PairEncryption::Probing | PairEncryption::Sending);
             let switching = Vec::from_iter(stages.iter().filter(|(_, stage)| is_switching(**stage)));
             // In turn, so that those which never answer keep no other waiting.
-            let first = (rounds.round as usize * ROUND_SIZE.1).checked_rem(switching.len()).unwrap_or(0);
-            for (node, _) in switching.iter().cycle().skip(first).take(switching.len().min(ROUND_SIZE.1)) {
+            let first = (rounds.round as usize * MAX_ROUND_SIZE).checked_rem(switching.len()).unwrap_or(0);
+            for (node, _) in switching.iter().cycle().skip(first).take(switching.len().min(MAX_ROUND_SIZE)) {
                 send(**node, true);
             }
         }

@@ -25,7 +25,18 @@ const MAX_IN_FLIGHT: usize = 8;
 const USED_MEMORY: Duration = Duration::from_millis(1500);
 
 /// A task's CPU time, and when it was read.
-type CpuTime = (Instant, u64);
+#[derive(Clone, Copy)]
+struct CpuTime {
+    used_ns: u64,
+    at: Instant,
+}
+
+/// One reading of a task.
+struct Sample {
+    /// The load, if it has all that the policy needs. CPU time takes two readings.
+    load: Option<Load>,
+    cpu_time: Option<CpuTime>,
+}
 
 /// The policy of a task's service.
 pub(crate) fn policy(task: &Task, assignments: &Assignments) -> Option<Policy> {
@@ -52,9 +63,9 @@ pub(crate) async fn sample(
                 }
             });
         let measured: Vec<_> = measured.buffer_unordered(MAX_IN_FLIGHT).filter_map(std::future::ready).collect().await;
-        cpu_times = measured.iter().filter_map(|(task, (_, time))| Some((*task, (*time)?))).collect();
+        cpu_times = measured.iter().filter_map(|(task, sample)| Some((*task, sample.cpu_time?))).collect();
         load.send_if_modified(|report| {
-            report.tasks = measured.into_iter().filter_map(|(task, (load, _))| Some((task, load?))).collect();
+            report.tasks = measured.into_iter().filter_map(|(task, sample)| Some((task, sample.load?))).collect();
             *report != LoadReport::default()
         });
     }
@@ -67,25 +78,26 @@ fn autoscaled_tasks(assignments: &Assignments) -> Vec<(TaskId, Policy, Container
     running.filter_map(|task| Some((task.id, policy(task, assignments)?, task.status.container.clone()?))).collect()
 }
 
-/// The load is None unless it has all that the policy needs. CPU time takes two readings.
 async fn measure(
     runtime: &dyn Runtime,
     container: ContainerStatus,
     policy: &Policy,
     before: Option<CpuTime>,
-) -> Option<(Option<Load>, Option<CpuTime>)> {
+) -> Option<Sample> {
     let (mut load, mut cpu_time) = (Load::new(), None);
     if policy.needs(Metric::Cpu) || policy.needs(Metric::Memory) {
         let stats = runtime.stats(&ContainerId(container.container_id)).await.ok()?;
-        let now = *cpu_time.insert((Instant::now(), stats.cpu_ns));
-        let used = before.and_then(|(then, ns)| now.1.checked_sub(ns)?.checked_div((now.0 - then).as_micros() as u64));
+        let now = *cpu_time.insert(CpuTime { used_ns: stats.cpu_ns, at: Instant::now() });
+        let used = before.and_then(|before| {
+            now.used_ns.checked_sub(before.used_ns)?.checked_div((now.at - before.at).as_micros() as u64)
+        });
         load.extend(used.map(|used| (Metric::Cpu, used)).into_iter().chain([(Metric::Memory, memory(&stats))]));
     }
     if policy.needs(Metric::Connections) {
         load.insert(Metric::Connections, connections(container.pid).await?.len() as u64);
     }
     let is_whole = Metric::ALL.into_iter().all(|metric| !policy.needs(metric) || load.contains_key(&metric));
-    Some((is_whole.then_some(load), cpu_time))
+    Some(Sample { load: is_whole.then_some(load), cpu_time })
 }
 
 /// Anonymous and shared memory. Another replica would not relieve the page cache, or the kernel's caches of inodes and names.
@@ -105,17 +117,23 @@ pub(crate) async fn connections(pid: u32) -> Option<Vec<Accepted>> {
 
 /// Tells from growing counters which services have just had traffic.
 #[derive(Default)]
-pub(crate) struct Traffic(BTreeMap<String, (u64, Option<Instant>)>);
+pub(crate) struct Traffic(BTreeMap<String, TrafficCounter>);
+
+struct TrafficCounter {
+    count: u64,
+    grown_at: Option<Instant>,
+}
 
 impl Traffic {
     /// `counts` has each service that may sleep.
     pub(crate) fn used(&mut self, counts: BTreeMap<&str, u64>) -> BTreeSet<String> {
         let follow = |(name, count): (&str, u64)| {
-            let (before, at) = self.0.get(name).copied().unwrap_or((count, None));
-            (name.to_owned(), (count, if count > before { Some(Instant::now()) } else { at }))
+            let grown_at =
+                |before: &TrafficCounter| if count > before.count { Some(Instant::now()) } else { before.grown_at };
+            (name.to_owned(), TrafficCounter { count, grown_at: self.0.get(name).and_then(grown_at) })
         };
         self.0 = counts.into_iter().map(follow).collect();
-        let used = self.0.iter().filter(|(_, (_, at))| at.is_some_and(|at| at.elapsed() < USED_MEMORY));
+        let used = self.0.iter().filter(|(_, counter)| counter.grown_at.is_some_and(|at| at.elapsed() < USED_MEMORY));
         used.map(|(name, _)| name.clone()).collect()
     }
 }

@@ -42,8 +42,9 @@ use crate::snapshot::part::set_field;
 
 /// Maximum number of statuses per report.
 const MAX_STATUSES: usize = 1000;
-/// Initial and maximum reconnect delay.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// The first reconnect delay. It doubles with each round, up to [`MAX_BACKOFF`].
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// "Unknown CA" failures since the last session after which the node counts as removed. During a root rotation a
 /// manager may briefly reject a certificate that another one signed.
 const MAX_UNKNOWN_CA_FAILURES: u32 = 10;
@@ -139,7 +140,7 @@ impl Session {
 
     /// Tries the managers in turn until the agent stops.
     pub(super) async fn run(mut self) {
-        let mut outage = Outage { wait: BACKOFF.0, last_error: String::new(), logged: BTreeMap::new() };
+        let mut outage = Outage { wait: MIN_BACKOFF, last_error: String::new(), logged: BTreeMap::new() };
         while !self.messages.is_closed() {
             // Without its address the node would get tasks that are unreachable.
             let managers = if self.managers.has_advertise_addr() { self.managers.known() } else { Vec::new() };
@@ -170,7 +171,7 @@ impl Session {
             }
             self.run_detour(&followers, &mut outage).await;
             tokio::time::sleep(outage.wait).await;
-            outage.wait = (outage.wait * 2).min(BACKOFF.1);
+            outage.wait = (outage.wait * 2).min(MAX_BACKOFF);
         }
     }
 
@@ -207,8 +208,8 @@ impl Session {
             status.disconnected_at.get_or_insert_with(Instant::now);
             status.last_error.clone_from(&reason);
         });
-        if began.elapsed() > BACKOFF.1 {
-            outage.wait = BACKOFF.0;
+        if began.elapsed() > MAX_BACKOFF {
+            outage.wait = MIN_BACKOFF;
         }
         // While the leader refuses this node, the answers of its followers are no news.
         let is_due = !outage.logged.contains_key(&reason) && !self.messages.is_closed();

@@ -31,17 +31,23 @@ struct Inner {
 
 #[derive(Default)]
 struct PendingStatus {
-    statuses: BTreeMap<TaskId, (u64, TaskStatus)>,
+    statuses: BTreeMap<TaskId, QueuedStatus>,
     /// The latest status of each task that has a runner.
     latest: BTreeMap<TaskId, TaskStatus>,
     /// Sequence number of the latest status.
     last: u64,
 }
 
+struct QueuedStatus {
+    /// The sequence number.
+    number: u64,
+    status: TaskStatus,
+}
+
 impl PendingStatus {
     fn put(&mut self, task: TaskId, status: TaskStatus) {
         self.last += 1;
-        self.statuses.insert(task, (self.last, status));
+        self.statuses.insert(task, QueuedStatus { number: self.last, status });
     }
 }
 
@@ -95,7 +101,7 @@ impl StatusReporter {
     pub(crate) fn report(&self, most: usize) -> Option<(u64, Report)> {
         let waiting = self.pending();
         let mut all: Vec<_> =
-            waiting.statuses.iter().map(|(task, (number, status))| (*number, *task, status)).collect();
+            waiting.statuses.iter().map(|(task, queued)| (queued.number, *task, &queued.status)).collect();
         all.sort_unstable_by_key(|(number, ..)| *number);
         let mut bytes = 0;
         let fits = all.iter().take_while(|(.., status)| {
@@ -111,7 +117,7 @@ impl StatusReporter {
 
     /// Drops all statuses up to this sequence number.
     pub(crate) fn acknowledge(&self, number: u64) {
-        self.pending().statuses.retain(|_, (of, _)| *of > number);
+        self.pending().statuses.retain(|_, queued| queued.number > number);
     }
 }
 
