@@ -30,6 +30,7 @@ use bollard::query_parameters::{
 };
 use futures_util::stream::StreamExt as _;
 use jiff::Timestamp;
+use mesh_base::locker::Locker;
 use mesh_base::report::chain;
 use mesh_model::container::ContainerSpec;
 use mesh_model::id::TaskId;
@@ -75,7 +76,7 @@ pub struct DockerRuntime {
     tasks: Mutex<JoinSet<()>>,
     tag_checks: TagChecks,
     /// Keeps two tasks from loading one pushed image.
-    loading: crate::locker::Locker,
+    loading: Locker,
     released: ReleasedVolumes,
     api: Option<ApiSocket>,
 }

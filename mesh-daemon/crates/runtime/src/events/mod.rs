@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use mesh_base::locker::Locker;
 use mesh_model::container::ContainerSpec;
 use mesh_model::id::TaskId;
 use oci_spec::distribution::Reference;
@@ -19,7 +20,6 @@ use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
 
 use super::images::{BlobSource, Credentials, Described, Digest, Export, ImageDetails, ImageSummary, RegistryOptions};
-use super::locker::Locker;
 use super::{
     Attached, Container, ContainerId, Description, Details, Exec, ExecSession, Exit, FileStream, Health, LogQuery,
     LogStream, NetworkOrder, PathStat, Probes, Runtime, RuntimeError, RuntimeFuture, Size, Started, State, Stats,

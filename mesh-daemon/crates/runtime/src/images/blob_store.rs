@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use mesh_base::locker::Locker;
 use mesh_model::pushed_image::ImageParts;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -22,7 +23,6 @@ use super::content::Content;
 use super::manifest::{self, ConfigFile, OCI_INDEX, OCI_MANIFEST, malformed};
 use super::{Digest, ImageError, blocking};
 use crate::file_stream::FileStream;
-use crate::locker::Locker;
 
 /// The largest layer that a node unpacks.
 const MAX_BLOB_BYTES: u64 = 32 << 30;

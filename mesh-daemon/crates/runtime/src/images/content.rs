@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use mesh_base::atomic_file;
+use mesh_base::disk_space::DiskSpace;
 use sha2::{Digest as _, Sha256};
 
 use super::ImageError;
 use super::digest::Digest;
-use crate::disk_space::DiskSpace;
 
 /// Maximum size of a manifest, index or configuration, which are read into memory.
 pub(super) const DOCUMENT_BYTES: u64 = 4 << 20;

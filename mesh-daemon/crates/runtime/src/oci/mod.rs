@@ -51,6 +51,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use mesh_base::locker::Locker;
 use mesh_base::report::chain;
 use mesh_model::container::ContainerSpec;
 use mesh_model::id::TaskId;
@@ -77,7 +78,6 @@ use super::images::{
     BlobSource, Credentials, Described, Export, ImageDetails, ImageOptions, ImageStore, ImageSummary, InUse,
     RegistryOptions,
 };
-use super::locker::Locker;
 use super::secret_files::PendingFiles;
 use super::{
     Attached, Container, ContainerId, Description, Details, Exec, ExecSession, Exit, FileStream, Health, LogQuery,

@@ -4,11 +4,12 @@ use std::fs;
 use std::io::ErrorKind;
 use std::sync::Arc;
 
+use mesh_base::locker::LockGuard;
+
 use super::lifecycle::{health_file, probes_file};
 use super::state_dir::{self, Phase, Record, StateDir};
 use super::volumes::Mounted;
 use super::{Inner, blocking, rootfs, shim_session};
-use crate::locker::LockGuard;
 use crate::{Container, ContainerId, RuntimeError, Started, State};
 
 impl Inner {

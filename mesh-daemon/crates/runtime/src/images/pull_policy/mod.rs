@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use mesh_base::locker::Locker;
 use mesh_base::report::chain;
 use oci_spec::distribution::Reference;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{Credentials, DOCKER_HUB, Origin};
-use crate::locker::Locker;
 
 /// How long a task waits to learn whether its tag has moved. The pull that may follow has no such limit.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);

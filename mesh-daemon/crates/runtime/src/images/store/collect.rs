@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use jiff::SignedDuration;
+use mesh_base::disk_space::DiskSpace;
 
 use super::{ImageStore, InUse, Inner};
-use crate::disk_space::DiskSpace;
 use crate::images::{ImageError, blocking};
 
 /// An image stays this long after its pull or last use, so that `docker pull` and then `docker run` work on any disk.

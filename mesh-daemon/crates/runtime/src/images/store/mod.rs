@@ -11,6 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use jiff::Timestamp;
+use mesh_base::locker::Locker;
 use mesh_base::report::chain;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedRwLockReadGuard, RwLock, RwLockWriteGuard};
@@ -25,7 +26,6 @@ use super::references::{self, Named, Origin, References};
 use super::registry::{RegistryClient, RegistryOptions};
 use super::unpacker::Unpacker;
 use super::{ImageError, blocking, recover};
-use crate::locker::Locker;
 
 pub use export::Export;
 pub use list::{ImageDetails, ImageSummary};

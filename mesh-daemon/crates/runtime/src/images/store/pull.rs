@@ -1,5 +1,6 @@
 //! The operations of the image store that contact a registry or the managers.
 
+use mesh_base::locker::LockGuard;
 use oci_spec::distribution::Reference;
 
 use super::{ImageStore, Lease};
@@ -9,7 +10,6 @@ use crate::images::registry::ConnectTimeout;
 use crate::images::{
     BlobSource, Credentials, Described, Digest, Image, ImageError, Layout, blob_source, blocking, layout, manifest,
 };
-use crate::locker::LockGuard;
 
 const SHORT_ID_LEN: usize = 12;
 

@@ -10,12 +10,12 @@ use std::path::PathBuf;
 use std::sync::Weak;
 use std::time::Duration;
 
+use mesh_base::disk_space::DiskSpace;
 use mesh_base::report::chain;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::open_files::if_present;
 use super::{file_path, links, numbers};
-use crate::disk_space::DiskSpace;
 use crate::oci::state_dir::{Phase, StateDir};
 use crate::oci::{Inner, blocking};
 use crate::{LogUsage, RuntimeError, State};

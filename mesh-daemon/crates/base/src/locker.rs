@@ -8,15 +8,15 @@ use tokio::sync::OwnedMutexGuard;
 
 /// A set of named locks.
 #[derive(Debug, Default)]
-pub(super) struct Locker(Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>);
+pub struct Locker(Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>);
 
 /// Releases the lock when dropped.
 #[derive(Debug)]
-pub(super) struct LockGuard(#[expect(dead_code, reason = "held only to be dropped")] OwnedMutexGuard<()>);
+pub struct LockGuard(#[expect(dead_code, reason = "held only to be dropped")] OwnedMutexGuard<()>);
 
 impl Locker {
     /// Acquires the lock for `name`.
-    pub(super) async fn lock(&self, name: impl Into<String>) -> LockGuard {
+    pub async fn lock(&self, name: impl Into<String>) -> LockGuard {
         let lock = {
             let mut all = self.0.lock();
             // Drop the locks that have no holder and no waiter.
