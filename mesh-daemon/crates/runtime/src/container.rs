@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use jiff::Timestamp;
+use mesh_images::Credentials;
 use mesh_model::container::{ContainerSpec, DnsConfig, FileTarget, Mount};
 use mesh_model::id::TaskId;
 use mesh_model::meta::Labels;
@@ -20,7 +21,6 @@ use tokio::io::AsyncWrite;
 use tokio::sync::mpsc;
 
 use super::container_id::ContainerId;
-use super::images::Credentials;
 use super::{PullPolicy, RuntimeError};
 
 /// The value of [`Container::netns`] that selects host networking.

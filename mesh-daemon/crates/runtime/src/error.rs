@@ -4,9 +4,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use mesh_base::atomic_file::ReadError;
+use mesh_images::ImageError;
 
 use super::ContainerId;
-use super::images::ImageError;
 
 /// The advice in a refusal of a feature that only a Docker Engine has.
 pub const ENGINE_HINT: &str = "that needs a node with `--runtime docker`";

@@ -1,4 +1,4 @@
-//! Container runtimes and the image store.
+//! Container runtimes.
 //!
 //! [`Runtime`] has three implementations: [`oci`] drives an OCI runtime's command line, [`docker`] delegates to a Docker
 //! Engine, and [`fake`] simulates. Containers outlive the daemon, which finds them again with [`Runtime::list`]. This module
@@ -20,9 +20,7 @@ pub mod docker;
 mod error;
 mod events;
 pub mod fake;
-mod file_stream;
 mod health;
-pub mod images;
 mod lock_guard;
 pub mod mount_table;
 mod name_files;
@@ -38,7 +36,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use images::{BlobSource, Credentials, Described, Export, ImageDetails, ImageSummary, RegistryOptions};
+use mesh_images::{BlobSource, Credentials, Described, Export, ImageDetails, ImageSummary, RegistryOptions};
 use mesh_model::container::ContainerSpec;
 use mesh_model::id::TaskId;
 use tokio::sync::watch;
@@ -50,8 +48,6 @@ pub use crate::container::{
     VolumeSpec,
 };
 pub use crate::container_id::ContainerId;
-pub use crate::file_stream::FileStream;
-pub use crate::images::pull_policy::PullPolicy;
 pub use anonymous_volumes::SERVICE_TASK_LABEL;
 pub use api_socket::DOCKER_SOCKETS;
 pub use api_socket::{ApiSocket, MountedSocket, note_import};
@@ -59,6 +55,9 @@ pub use disk_usage::{LogUsage, TreeSize, VolumeUsage, VolumeUser};
 pub use docker::gate::Gate;
 pub use error::{ENGINE_HINT, RuntimeError};
 pub use events::{ContainerAction, ImageAction, RuntimeEvent, RuntimeWithEvents};
+pub use mesh_images as images;
+pub use mesh_images::FileStream;
+pub use mesh_images::pull_policy::PullPolicy;
 pub use stats::{CpuDetails, DiskCounter, LinkCounters, Stats};
 
 /// The boxed future of a runtime operation.
@@ -308,7 +307,7 @@ pub trait Runtime: Send + Sync {
         &'a self,
         _reference: &'a str,
         _name: &'a str,
-        _pulled: Option<images::Digest>,
+        _pulled: Option<mesh_images::Digest>,
     ) -> RuntimeFuture<'a, ()> {
         unsupported(self, "adopting images")
     }

@@ -128,7 +128,7 @@ pub(super) fn stats(response: &ContainerStatsResponse) -> Stats {
 /// Converts a distribution response.
 pub(super) fn described(response: DistributionInspect) -> Result<Described, RuntimeError> {
     let descriptor = response.descriptor;
-    let digest = descriptor.digest.unwrap_or_default().parse().map_err(crate::images::ImageError::NotADigest)?;
+    let digest = descriptor.digest.unwrap_or_default().parse().map_err(mesh_images::ImageError::NotADigest)?;
     let platform = |of: bollard::models::OciPlatform| (of.os.unwrap_or_default(), of.architecture.unwrap_or_default());
     Ok(Described {
         digest,

@@ -7,12 +7,12 @@ use std::path::Path;
 use bollard::query_parameters::{ImportImageOptions, ListImagesOptions};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
+use mesh_images::{BlobSource, Digest, ImageError, Layout, familiar, layout, repository};
 use serde_json::json;
 use tokio::sync::mpsc;
 
 use super::{DockerRuntime, failed};
 use crate::RuntimeError;
-use crate::images::{BlobSource, Digest, ImageError, Layout, familiar, layout, repository};
 
 /// The unit of a tar archive.
 const BLOCK_BYTES: u64 = 512;

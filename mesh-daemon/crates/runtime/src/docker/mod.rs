@@ -32,6 +32,8 @@ use futures_util::stream::StreamExt as _;
 use jiff::Timestamp;
 use mesh_base::locker::Locker;
 use mesh_base::report::chain;
+use mesh_images::pull_policy::TagChecks;
+use mesh_images::{BlobSource, Credentials, Described, Digest, ImageSummary};
 use mesh_model::container::ContainerSpec;
 use mesh_model::id::TaskId;
 use parking_lot::Mutex;
@@ -43,8 +45,6 @@ use self::hosts::PendingAddresses;
 use self::pull::by_digest;
 use self::to_engine::TASK;
 use super::anonymous_volumes::ReleasedVolumes;
-use super::images::pull_policy::TagChecks;
-use super::images::{BlobSource, Credentials, Described, Digest, ImageSummary};
 use super::secret_files::PendingFiles;
 use super::{
     ApiSocket, Container, ContainerId, Description, Details, Exec, ExecSession, Exit, Health, LogQuery, LogStream,

@@ -4,11 +4,11 @@ use bollard::auth::DockerCredentials;
 use bollard::errors::Error::DockerResponseServerError;
 use bollard::query_parameters::CreateImageOptions;
 use futures_util::StreamExt as _;
+use mesh_images::pull_policy::{PullPolicy, is_local_build};
+use mesh_images::{Credentials, ImageError, Origin, familiar, repository};
 use oci_spec::distribution::Reference;
 
 use super::{DockerRuntime, failed, is};
-use crate::images::pull_policy::{PullPolicy, is_local_build};
-use crate::images::{Credentials, ImageError, Origin, familiar, repository};
 use crate::{Container, Runtime as _, RuntimeError};
 
 impl DockerRuntime {

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mesh_base::locker::Locker;
+use mesh_images::{BlobSource, Credentials, Described, Digest, Export, ImageDetails, ImageSummary, RegistryOptions};
 use mesh_model::container::ContainerSpec;
 use mesh_model::id::TaskId;
 use oci_spec::distribution::Reference;
@@ -19,7 +20,6 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
 
-use super::images::{BlobSource, Credentials, Described, Digest, Export, ImageDetails, ImageSummary, RegistryOptions};
 use super::{
     Attached, Container, ContainerId, Description, Details, Exec, ExecSession, Exit, FileStream, Health, LogQuery,
     LogStream, NetworkOrder, PathStat, Probes, Runtime, RuntimeError, RuntimeFuture, Size, Started, State, Stats,
@@ -528,7 +528,7 @@ impl Runtime for RuntimeWithEvents {
         &'a self,
         reference: &'a str,
         name: &'a str,
-        pulled: Option<crate::images::Digest>,
+        pulled: Option<mesh_images::Digest>,
     ) -> RuntimeFuture<'a, ()> {
         self.inner.adopt_image(reference, name, pulled)
     }

@@ -8,12 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use jiff::Timestamp;
+use mesh_images::{Credentials, Described, Digest, ImageError, ImageSummary};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::images::{Credentials, Described, Digest, ImageError, ImageSummary};
 use super::{
     Container, ContainerId, Description, Exec, ExecSession, Exit, Health, LogLine, LogQuery, LogStream, NetworkOrder,
     Runtime, RuntimeError, RuntimeFuture, Started, State, Stats, Status, Stream,

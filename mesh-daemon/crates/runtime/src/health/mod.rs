@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use mesh_images::ImageHealthcheck;
 use mesh_model::container::Healthcheck;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::images::ImageHealthcheck;
 use super::{Health, Probe, Probes};
 
 /// A probe's output is truncated to this size.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mesh_images::{ImageConfig, ImageHealthcheck};
 use mesh_model::container::{ContainerSpec, Healthcheck, Mount};
 use mesh_model::meta::Labels;
 use mesh_model::places::Places;
@@ -11,7 +12,6 @@ use super::mounting::DATA;
 use super::state_dir::{self, Running, StateDir};
 use super::volumes::Volumes;
 use super::{bundle, inheritance, logs, mounting};
-use crate::images::{ImageConfig, ImageHealthcheck};
 use crate::{Container, Details, HostPaths, RuntimeError};
 
 const FILE: &str = "details.json";

@@ -11,6 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use mesh_base::tree::{Visit, Walk};
+use mesh_images::Digest;
 use mesh_model::container::{Mount, clean_path};
 use nix::errno::Errno;
 use rustix::fs::FileType;
@@ -19,7 +20,6 @@ use super::mounting::{self, Holds, VolumeMount, path_of};
 use super::rootfs::open_inside;
 use super::state_dir::{self, Record, StateDir};
 use crate::RuntimeError;
-use crate::images::Digest;
 
 /// Marks an anonymous volume at a path where its image has files.
 const HAS_IMAGE_FILES: &str = "has-image-files";

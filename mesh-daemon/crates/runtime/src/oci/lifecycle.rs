@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_base::report::chain;
+use mesh_images::pull_policy::PullPolicy;
+use mesh_images::{Digest, Image};
 use mesh_model::id::TaskId;
 use mesh_model::signal;
 use nix::sys::stat::Mode;
@@ -28,8 +30,6 @@ use super::state_dir::{self, Phase, Record, StateDir};
 use super::volumes::Mounted;
 use super::{Inner, blocking, details, devices, docker_layout, exec, init, mounting, rootfs};
 use crate::health::{self, Check};
-use crate::images::pull_policy::PullPolicy;
-use crate::images::{Digest, Image};
 use crate::stop_signal::Unhandled;
 use crate::{Container, ContainerId, Exec, Exit, Health, Probe, RuntimeError, SecurityLabels, State};
 

@@ -5,12 +5,12 @@ use std::net::{IpAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use mesh_images::Digest;
 use nix::mount::MsFlags;
 
 use super::runtime_cli::run;
 use super::state_dir::StateDir;
 use crate::RuntimeError;
-use crate::images::Digest;
 
 /// The options of CIFS and Ceph whose values are secret.
 const SECRET_OPTIONS: &[&str] = &["pass", "pass2", "password", "password2", "secret"];

@@ -53,6 +53,11 @@ use std::time::Duration;
 use jiff::Timestamp;
 use mesh_base::locker::Locker;
 use mesh_base::report::chain;
+use mesh_images::unpacker::Unpacker;
+use mesh_images::{
+    BlobSource, Credentials, Described, Export, ImageDetails, ImageOptions, ImageStore, ImageSummary, InUse,
+    RegistryOptions,
+};
 use mesh_model::container::ContainerSpec;
 use mesh_model::id::TaskId;
 use mesh_model::meta::Labels;
@@ -73,11 +78,6 @@ use self::runtime_cli::RuntimeCli;
 use self::state_dir::{Phase, Record, StateDir};
 use self::volumes::Volumes;
 use super::anonymous_volumes::ReleasedVolumes;
-use super::images::unpacker::Unpacker;
-use super::images::{
-    BlobSource, Credentials, Described, Export, ImageDetails, ImageOptions, ImageStore, ImageSummary, InUse,
-    RegistryOptions,
-};
 use super::secret_files::PendingFiles;
 use super::{
     Attached, Container, ContainerId, Description, Details, Exec, ExecSession, Exit, FileStream, Health, LogQuery,
@@ -504,7 +504,7 @@ impl Runtime for OciRuntime {
         &'a self,
         reference: &'a str,
         name: &'a str,
-        pulled: Option<crate::images::Digest>,
+        pulled: Option<mesh_images::Digest>,
     ) -> RuntimeFuture<'a, ()> {
         Box::pin(async move { Ok(self.0.images.adopt(reference, name, pulled).await?) })
     }

@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mesh_images::ImageOptions;
+
 use super::lsm::SelinuxLabelling;
-use crate::images::ImageOptions;
 
 /// Settings of the embedded runtime.
 #[derive(Clone, Debug)]

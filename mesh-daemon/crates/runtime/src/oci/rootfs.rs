@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use mesh_base::report::chain;
+use mesh_images::ImageStore;
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
@@ -14,7 +15,6 @@ use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 
 use super::bundle::{Accounts, Bind};
 use super::state_dir::StateDir;
-use crate::images::ImageStore;
 use crate::secret_files::{self, MemoryFiles};
 use crate::{Container, RuntimeError, name_files};
 
@@ -29,7 +29,7 @@ const MAX_NAMED_LAYERS: usize = 64;
 pub(super) fn mount_root(
     directory: &StateDir,
     images: &ImageStore,
-    image: &crate::images::Image,
+    image: &mesh_images::Image,
     context: &str,
 ) -> Result<(), RuntimeError> {
     let (mut root, mut layers) = images.lower(image);

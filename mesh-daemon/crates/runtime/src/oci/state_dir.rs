@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use jiff::Timestamp;
 use mesh_base::atomic_file::{self, ReadError};
 use mesh_base::report::chain;
+use mesh_images::Digest;
 use mesh_model::id::TaskId;
 use mesh_model::meta::Labels;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::health::Check;
-use crate::images::Digest;
 use crate::lock_guard::LockGuard;
 use crate::secret_files::MemoryFiles;
 use crate::{ContainerId, Exit, RuntimeError, State};

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use mesh_base::report::chain;
 use mesh_base::{atomic_file, tree};
+use mesh_images::{Digest, ImageConfig};
 use mesh_model::container::{Mount, MountKind, Relabel};
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -16,7 +17,6 @@ use super::inheritance::{self, Inherited};
 use super::mounting::{self, DATA, UNTRIED, VolumeMount};
 use super::state_dir::{self, Record, StateDir};
 use super::{docker_paths, local_driver, tree_size};
-use crate::images::{Digest, ImageConfig};
 use crate::{Container, ContainerId, RuntimeError, Volume, VolumeSpec, mount_table};
 
 /// The volumes of a node.

@@ -9,11 +9,11 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 
+use mesh_images::ImageConfig;
 use mesh_model::container::ContainerSpec;
 use mesh_model::extension::Namespace;
 use serde_json::{Value, json};
 
-use crate::images::ImageConfig;
 use crate::{Container, RuntimeError, SecurityLabels};
 
 pub(crate) use process::Accounts;

@@ -1,9 +1,9 @@
 //! The process of a container: its command, environment and user.
 
+use mesh_images::ImageConfig;
 use mesh_model::container::ContainerSpec;
 use serde_json::{Value, json};
 
-use crate::images::ImageConfig;
 use crate::{Exec, RuntimeError};
 
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";

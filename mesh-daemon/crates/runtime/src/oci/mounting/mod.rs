@@ -13,6 +13,7 @@ use std::os::fd::{AsFd, AsRawFd as _};
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
+use mesh_images::Digest;
 use mesh_model::meta::Labels;
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
@@ -25,7 +26,6 @@ use super::local_driver;
 use super::rootfs::{self, open_below, open_inside};
 use super::state_dir::{self, StateDir};
 use crate::RuntimeError;
-use crate::images::Digest;
 use crate::lock_guard::LockGuard;
 
 pub(super) use self::check::check;

@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mesh_base::report::chain;
+use mesh_images::Digest;
 use mesh_model::meta::Labels;
 use rustix::fs::{Mode, OFlags};
 
 use super::UNTRIED;
-use crate::images::Digest;
 use crate::lock_guard::LockGuard;
 use crate::oci::{local_driver, rootfs};
 use crate::{RuntimeError, mount_table};

@@ -6,8 +6,8 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::{ImageStore, Lease, parts};
-use crate::images::references::Named;
-use crate::images::{Digest, ImageError, blocking, manifest};
+use crate::references::Named;
+use crate::{Digest, ImageError, blocking, manifest};
 
 /// One image, as a list shows it. Manifests with the same configuration, such as a gzip and a zstd variant, are one image.
 #[derive(Clone, Debug, PartialEq, Eq)]

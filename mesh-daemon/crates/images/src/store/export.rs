@@ -13,9 +13,9 @@ use tokio_util::io::ReaderStream;
 
 use super::ImageStore;
 use crate::FileStream;
-use crate::images::archive::{BLOCK_BYTES, padding};
-use crate::images::import::{DOCKER_MANIFEST, INDEX, NAME_ANNOTATION, TAG_ANNOTATION};
-use crate::images::{Digest, ImageError, blocking, familiar, manifest, references};
+use crate::archive::{BLOCK_BYTES, padding};
+use crate::import::{DOCKER_MANIFEST, INDEX, NAME_ANNOTATION, TAG_ANNOTATION};
+use crate::{Digest, ImageError, blocking, familiar, manifest, references};
 
 const CHUNK_BYTES: usize = 128 << 10;
 

@@ -14,9 +14,9 @@ use tokio::sync::mpsc;
 
 use super::response::{read_body, unreachable};
 use super::session::Session;
-use crate::images::content::{Content, DOCUMENT_BYTES};
-use crate::images::manifest::{self, Document, Search};
-use crate::images::{Digest, ImageError, blocking};
+use crate::content::{Content, DOCUMENT_BYTES};
+use crate::manifest::{self, Document, Search};
+use crate::{Digest, ImageError, blocking};
 
 /// Total time for the download of a manifest.
 const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(120);

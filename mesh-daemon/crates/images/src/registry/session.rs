@@ -13,7 +13,7 @@ use super::auth::{self, Challenge, SessionKey, Token};
 use super::redirect;
 use super::response::{check_status, unreachable};
 use super::tls::CertFiles;
-use crate::images::{Credentials, ImageError, blocking};
+use crate::{Credentials, ImageError, blocking};
 
 /// A request fails after this long without data.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);

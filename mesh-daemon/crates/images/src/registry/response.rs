@@ -3,7 +3,7 @@
 use reqwest::{Response, StatusCode, Url};
 use serde_json::Value;
 
-use crate::images::ImageError;
+use crate::ImageError;
 
 /// A longer error response is ignored.
 const MAX_ERROR_BYTES: u64 = 64 << 10;

@@ -146,7 +146,7 @@ async fn a_redirect_takes_no_credentials_to_another_token_server() {
 
 #[tokio::test]
 async fn a_pull_follows_a_redirect_a_short_pause_and_nested_indexes_and_fetches_no_manifest_twice() {
-    use crate::images::ARCHITECTURE;
+    use crate::ARCHITECTURE;
     let mut documents = BTreeMap::new();
     let mut add = |kind: &str, document: serde_json::Value| {
         let text = document.to_string();

@@ -4,10 +4,10 @@ use mesh_base::locker::LockGuard;
 use oci_spec::distribution::Reference;
 
 use super::{ImageStore, Lease};
-use crate::images::pull_policy::is_local_build;
-use crate::images::references::{self, Named, Origin};
-use crate::images::registry::ConnectTimeout;
-use crate::images::{
+use crate::pull_policy::is_local_build;
+use crate::references::{self, Named, Origin};
+use crate::registry::ConnectTimeout;
+use crate::{
     BlobSource, Credentials, Described, Digest, Image, ImageError, Layout, blob_source, blocking, layout, manifest,
 };
 

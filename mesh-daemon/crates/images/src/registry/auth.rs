@@ -13,7 +13,7 @@ use super::ConnectTimeout;
 use super::options::{Endpoint, address};
 use super::redirect;
 use super::response::{check_status, read_body};
-use crate::images::{Credentials, ImageError};
+use crate::{Credentials, ImageError};
 
 /// The timeout of pings and token requests, the same as Docker's.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -135,8 +135,8 @@ mod tests {
     use tokio::task::JoinSet;
 
     use super::*;
-    use crate::images::Digest;
-    use crate::images::registry::{RegistryClient, RegistryOptions};
+    use crate::Digest;
+    use crate::registry::{RegistryClient, RegistryOptions};
 
     /// Starts a registry with a token server. User `u` with password `p` gets the identity token `i`; either yields the
     /// bearer token `t`. Returns the address and the server's task.

@@ -41,12 +41,12 @@ pub enum PullPolicy {
 }
 
 /// Whether a name such as `web:1` was given on this node. Docker Hub's image of that name is unrelated and must not replace it.
-pub(crate) fn is_local_build(reference: &Reference, origin: Origin) -> bool {
+pub fn is_local_build(reference: &Reference, origin: Origin) -> bool {
     origin == Origin::Local && reference.registry() == DOCKER_HUB
 }
 
 /// The recent tag checks of a runtime.
-pub(crate) struct TagChecks {
+pub struct TagChecks {
     /// Whether the host of `HOST[:PORT]` has an address.
     resolves: fn(String) -> BoxFuture<'static, bool>,
     running: Locker,
@@ -75,7 +75,7 @@ fn resolves(registry: String) -> BoxFuture<'static, bool> {
 
 impl TagChecks {
     /// Awaits `pull` if `has_moved` says so, unless the reference has a digest or another check covers this call.
-    pub(crate) async fn refresh<E: std::error::Error>(
+    pub async fn refresh<E: std::error::Error>(
         &self,
         reference: &Reference,
         credentials: &Credentials,

@@ -14,13 +14,14 @@ mod content;
 mod credentials;
 mod digest;
 mod error;
+mod file_stream;
 #[cfg(test)]
 mod fuzz;
 mod import;
 mod layer_entry;
 mod layers;
 mod manifest;
-pub(crate) mod pull_policy;
+pub mod pull_policy;
 mod recover;
 mod references;
 mod registry;
@@ -31,15 +32,14 @@ mod unpack;
 pub mod unpacker;
 
 pub use self::digest::NotADigest;
-pub use blob_source::BlobSource;
-pub(crate) use blob_source::{Layout, layout};
+pub use blob_source::{BlobSource, Layout, layout};
 pub use blob_store::BlobStore;
 pub use credentials::{Credentials, CredentialsError};
 pub use digest::Digest;
 pub use error::ImageError;
+pub use file_stream::FileStream;
 pub use manifest::{ARCHITECTURE, Image, ImageConfig, ImageHealthcheck, MAX_LAYERS};
-pub(super) use references::Origin;
-pub use references::{familiar, is_placeholder, repository};
+pub use references::{Origin, familiar, is_placeholder, repository};
 pub use registry::{DOCKER_HUB, Described, Mirror, RegistryOptions};
 pub use store::{Export, ImageDetails, ImageOptions, ImageStore, ImageSummary, InUse, Lease, Used};
 

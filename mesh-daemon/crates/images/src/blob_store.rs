@@ -200,7 +200,7 @@ mod tests {
     use futures_util::future::BoxFuture;
 
     use super::*;
-    use crate::images::{ARCHITECTURE, layout};
+    use crate::{ARCHITECTURE, layout};
 
     impl BlobSource for BlobStore {
         fn open<'a>(&'a self, digest: &'a Digest) -> BoxFuture<'a, io::Result<FileStream>> {

@@ -38,7 +38,7 @@ pub(super) struct Named {
 
 /// How an image got a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Origin {
+pub enum Origin {
     /// By a pull.
     Registry,
     /// By a load, a tag or a build.

@@ -6,7 +6,7 @@
 use reqwest::{Client, Request, RequestBuilder, Response, StatusCode, Url, header};
 
 use super::response::unreachable;
-use crate::images::ImageError;
+use crate::ImageError;
 
 /// The limit of Docker's client. A longer chain is an error.
 const MAX_REDIRECTS: u64 = 10;

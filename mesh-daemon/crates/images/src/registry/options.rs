@@ -7,7 +7,7 @@ use std::str::FromStr;
 use mesh_base::cidr::Cidr;
 use reqwest::Url;
 
-use crate::images::ImageError;
+use crate::ImageError;
 
 /// Docker Hub's name in references.
 pub const DOCKER_HUB: &str = "docker.io";

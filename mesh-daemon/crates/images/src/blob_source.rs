@@ -23,17 +23,22 @@ pub trait BlobSource: Send + Sync {
 }
 
 /// The documents of an image for this node's platform.
-pub(crate) struct Layout {
-    pub(crate) manifest: Digest,
-    pub(crate) config: Digest,
+pub struct Layout {
+    /// The digest of the manifest.
+    pub manifest: Digest,
+    /// The digest of the configuration.
+    pub config: Digest,
     /// Their content.
-    pub(crate) documents: Vec<(Digest, Vec<u8>)>,
+    pub documents: Vec<(Digest, Vec<u8>)>,
     /// The digest and size of each layer, lowest first.
-    pub(crate) layers: Vec<(Digest, u64)>,
+    pub layers: Vec<(Digest, u64)>,
 }
 
 /// Reads the manifest or index `top`, and the documents that it leads to.
-pub(crate) async fn layout(source: &dyn BlobSource, top: &Digest) -> Result<Layout, ImageError> {
+///
+/// # Errors
+/// A document cannot be read or is malformed, or the image is not for this platform.
+pub async fn layout(source: &dyn BlobSource, top: &Digest) -> Result<Layout, ImageError> {
     let (mut search, mut documents, mut next) = (Search::default(), Vec::new(), top.clone());
     let parts = loop {
         let bytes = document(source, &next).await?;

@@ -6,7 +6,7 @@ use jiff::SignedDuration;
 use mesh_base::disk_space::DiskSpace;
 
 use super::{ImageStore, InUse, Inner};
-use crate::images::{ImageError, blocking};
+use crate::{ImageError, blocking};
 
 /// An image stays this long after its pull or last use, so that `docker pull` and then `docker run` work on any disk.
 const MIN_IDLE: SignedDuration = SignedDuration::from_mins(2);

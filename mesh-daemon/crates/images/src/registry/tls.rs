@@ -17,7 +17,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use x509_parser::parse_x509_certificate;
 
 use super::options::Endpoint;
-use crate::images::ImageError;
+use crate::ImageError;
 
 /// A registry is refused if its certificate files are larger in total.
 const MAX_FILE_BYTES: u64 = 4 << 20;
