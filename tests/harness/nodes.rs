@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use mesh_daemon::runtime::Runtime as _;
+use mesh_daemon::runtime::LocalImages as _;
 use mesh_daemon::runtime::oci::{OciOptions, OciRuntime};
 use nix::mount::{MsFlags, mount};
 use nix::sys::signal::Signal;

@@ -21,7 +21,7 @@ use mesh_daemon::model::service::{Service, ServiceMode, ServiceSpec};
 use mesh_daemon::model::state::TaskState;
 use mesh_daemon::runtime::fake::{FakeRuntime, Script};
 use mesh_daemon::runtime::images::Credentials;
-use mesh_daemon::runtime::{Container, ContainerId, Runtime as _};
+use mesh_daemon::runtime::{Container, ContainerId, Containers as _};
 use mesh_daemon::store::{Store, View};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};

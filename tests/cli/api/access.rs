@@ -8,7 +8,7 @@ use harness::swarm::Served;
 use mesh_daemon::api::{Access, AuditLog};
 use mesh_daemon::model::container::ContainerSpec;
 use mesh_daemon::model::id::{NodeId, TaskId};
-use mesh_daemon::runtime::{Container, Runtime as _};
+use mesh_daemon::runtime::Container;
 use serde_json::{Value, json};
 
 use super::containers::task_elsewhere;

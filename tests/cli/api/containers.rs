@@ -9,7 +9,7 @@ use mesh_daemon::model::container::ContainerSpec;
 use mesh_daemon::model::id::{NodeId, TaskId};
 use mesh_daemon::model::state::TaskState;
 use mesh_daemon::model::task::{ContainerStatus, Task, TaskSpec};
-use mesh_daemon::runtime::{Container, ContainerId, Runtime as _};
+use mesh_daemon::runtime::{Container, ContainerId};
 use serde_json::{Value, json};
 
 use super::{Manager, engine};

@@ -32,7 +32,7 @@ use mesh_daemon::model::standalone::ContainerRequest;
 use mesh_daemon::model::task::{Task, TaskStatus};
 use mesh_daemon::runtime::fake::{FakeRuntime, Script};
 use mesh_daemon::runtime::images::Credentials;
-use mesh_daemon::runtime::{Runtime, RuntimeEvent, RuntimeWithEvents};
+use mesh_daemon::runtime::{Runtime, RuntimeEvent};
 use mesh_daemon::store::{Local as Alone, Replica, Store};
 use rand::Rng as _;
 use tokio::sync::{broadcast, watch};
@@ -53,7 +53,7 @@ pub struct FakeCluster {
     /// A task whose node does not answer.
     pub lost: Mutex<Option<TaskId>>,
     /// Its runtime. It has only the containers that a test creates, because tasks do not really run.
-    pub runtime: Arc<RuntimeWithEvents>,
+    pub runtime: Arc<Runtime>,
     /// The socket of a fake Docker Engine.
     pub engine: Mutex<Option<PathBuf>>,
     /// The sockets of fake peer nodes.
@@ -74,7 +74,7 @@ impl Default for FakeCluster {
             output: Mutex::default(),
             followed: Arc::default(),
             lost: Mutex::default(),
-            runtime: Arc::new(RuntimeWithEvents::new(Arc::new(fake))),
+            runtime: Arc::new(Runtime::new(Arc::new(fake))),
             engine: Mutex::default(),
             peers: Mutex::default(),
             counts: Mutex::default(),
@@ -305,8 +305,8 @@ impl api::Containers for FakeCluster {
         .boxed()
     }
 
-    fn containers(&self) -> Arc<dyn Runtime> {
-        Arc::<RuntimeWithEvents>::clone(&self.runtime)
+    fn containers(&self) -> Arc<Runtime> {
+        Arc::clone(&self.runtime)
     }
 
     fn runtime_events(&self) -> broadcast::Receiver<RuntimeEvent> {

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use mesh_daemon::model::container::{Mount, MountKind, VolumeOptions};
 use mesh_daemon::runtime::netns;
 use mesh_daemon::runtime::oci::OciRuntime;
-use mesh_daemon::runtime::{Runtime as _, State, Status};
+use mesh_daemon::runtime::{Containers as _, State, Status};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 

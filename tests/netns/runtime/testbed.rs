@@ -13,7 +13,7 @@ use mesh_daemon::model::id::TaskId;
 use mesh_daemon::runtime::fake::{FakeRuntime, Script};
 use mesh_daemon::runtime::oci::{OciOptions, OciRuntime};
 use mesh_daemon::runtime::{
-    ApiSocket, Container, ContainerId, Exec, Exit, LogQuery, MountedSocket, Runtime, RuntimeError, State, Status,
+    ApiSocket, Container, ContainerId, Exec, Exit, LogQuery, MountedSocket, RuntimeDriver, RuntimeError, State, Status,
     Stream,
 };
 use tempfile::TempDir;
@@ -27,7 +27,7 @@ static TASKS: AtomicU64 = AtomicU64::new(1);
 
 /// A runtime and what it stands on.
 pub(super) struct Testbed {
-    pub(super) runtime: Arc<dyn Runtime>,
+    pub(super) runtime: Arc<dyn RuntimeDriver>,
     pub(super) files: TempDir,
     tokio: tokio::runtime::Runtime,
 }
@@ -45,7 +45,7 @@ impl Testbed {
     }
 
     /// A runtime over these files that another made.
-    pub(super) fn over(files: TempDir, tokio: tokio::runtime::Runtime, runtime: Arc<dyn Runtime>) -> Self {
+    pub(super) fn over(files: TempDir, tokio: tokio::runtime::Runtime, runtime: Arc<dyn RuntimeDriver>) -> Self {
         Self { runtime, files, tokio }
     }
 

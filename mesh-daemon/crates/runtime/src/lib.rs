@@ -1,12 +1,12 @@
 //! Container runtimes.
 //!
-//! [`Runtime`] has three implementations: [`oci`] drives an OCI runtime's command line, [`docker`] delegates to a Docker
-//! Engine, and [`fake`] simulates. Containers outlive the daemon, which finds them again with [`Runtime::list`]. This module
-//! knows nothing of services, networks or the cluster: callers pass fully resolved containers.
+//! The daemon holds one [`Runtime`], which publishes the events of a [`RuntimeDriver`]. There are three drivers: [`oci`] drives an OCI
+//! runtime's command line, [`docker`] delegates to a Docker Engine, and [`fake`] simulates. Containers outlive the daemon, which finds
+//! them again with [`Containers::list`]. This crate knows nothing of services, networks or the cluster: callers pass fully resolved containers.
 //!
 //! # Adding a runtime
 //!
-//! 1. Implement `Runtime` under `mesh-daemon/crates/runtime/src`. Return `RuntimeError::Unsupported` for missing features.
+//! 1. Implement the traits of `driver.rs` in a module of this crate. Return `RuntimeError::Unsupported` for missing features.
 //! 2. In `tests/netns/runtime`, build a `Testbed` and run `lifecycle::ALL`. If it runs real processes, add `lifecycle::CHECKED`
 //!    and `process::ALL`.
 //! 3. Add it to `node::startup::runtime`.
@@ -17,6 +17,7 @@ mod container;
 mod container_id;
 mod disk_usage;
 pub mod docker;
+mod driver;
 mod error;
 mod events;
 pub mod fake;
@@ -31,15 +32,9 @@ mod stats;
 mod stop_signal;
 pub mod volume_marks;
 
-use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::path::PathBuf;
 
 use futures_util::future::BoxFuture;
-use mesh_images::{BlobSource, Credentials, Described, Export, ImageDetails, ImageSummary, RegistryOptions};
-use mesh_model::container::ContainerSpec;
-use mesh_model::id::TaskId;
-use tokio::sync::watch;
 
 pub use crate::container::HostNames;
 pub use crate::container::{
@@ -53,8 +48,9 @@ pub use api_socket::DOCKER_SOCKETS;
 pub use api_socket::{ApiSocket, MountedSocket, note_import};
 pub use disk_usage::{LogUsage, TreeSize, VolumeUsage, VolumeUser};
 pub use docker::gate::Gate;
+pub use driver::{ContainerAccess, Containers, Features, LocalImages, LocalVolumes, Monitoring, RuntimeDriver};
 pub use error::{ENGINE_HINT, RuntimeError};
-pub use events::{ContainerAction, ImageAction, RuntimeEvent, RuntimeWithEvents};
+pub use events::{ContainerAction, ImageAction, Runtime, RuntimeEvent};
 pub use mesh_images as images;
 pub use mesh_images::FileStream;
 pub use mesh_images::pull_policy::PullPolicy;
@@ -99,270 +95,10 @@ pub struct Started {
 /// A container of the same Docker Engine that mesh has not created, and that has processes and a writable mount.
 #[derive(Clone, Debug)]
 pub struct ForeignWriter {
-    /// For [`Runtime::details`].
+    /// For [`Containers::details`].
     pub id: ContainerId,
     /// Its name in the engine's `docker ps`.
     pub name: String,
     /// Whether it is a task of Docker's own swarm.
     pub is_task: bool,
-}
-
-/// The result of an operation that a runtime does not implement.
-fn unsupported<'a, T: Send + 'a>(runtime: &(impl Runtime + ?Sized), what: &'static str) -> RuntimeFuture<'a, T> {
-    let runtime = runtime.description().name;
-    Box::pin(std::future::ready(Err(RuntimeError::Unsupported { what, runtime })))
-}
-
-/// A container runtime. All operations are idempotent.
-pub trait Runtime: Send + Sync {
-    /// Describes the runtime.
-    fn description(&self) -> Description;
-
-    /// Why it can run no container now.
-    fn failure(&self) -> Option<String> {
-        None
-    }
-
-    /// When a container's network namespace is created.
-    fn network_order(&self) -> NetworkOrder;
-
-    /// Creates a container without starting it. Pulls the image as [`Container::pull`] says. After a restart of the daemon, a
-    /// container that has not started must be prepared again: only the daemon's memory had its secrets.
-    fn prepare<'a>(&'a self, container: &'a Container) -> RuntimeFuture<'a, ContainerId>;
-
-    /// Gets a container's image, unless that is local, as [`Runtime::prepare`] would.
-    fn fetch_image<'a>(&'a self, _: &'a Container) -> RuntimeFuture<'a, ()> {
-        Box::pin(std::future::ready(Ok(())))
-    }
-
-    /// Fails if the start of a prepared container is known to fail. Changes nothing, so its predecessor may still run.
-    fn check_start<'a>(&'a self, _: &'a ContainerId, _: &'a Container) -> RuntimeFuture<'a, ()> {
-        Box::pin(std::future::ready(Ok(())))
-    }
-
-    /// Starts a container that was prepared. Fails if it has exited. After a failure it cannot start later.
-    fn start<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Started>;
-
-    /// Starts a container that may have exited, or been prepared before a reboot or with other addresses. It keeps its id,
-    /// image, writable layer, volumes and logs. By default a runtime starts a container only once.
-    fn relaunch<'a>(&'a self, id: &'a ContainerId, _: &'a Container) -> RuntimeFuture<'a, Started> {
-        self.start(id)
-    }
-
-    /// Renames a container. With an engine, the API proxies the request instead.
-    fn rename<'a>(&'a self, _: &'a ContainerId, _: &'a str) -> RuntimeFuture<'a, ()> {
-        unsupported(self, "renaming containers")
-    }
-
-    /// Waits until a container has exited, which means that its processes are gone and its volumes and secrets unmounted. Also
-    /// works before the start, except with an engine, to which the API proxies such requests.
-    fn wait<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Exit>;
-
-    /// Sends the stop signal, then SIGKILL after the grace period. `grace` overrides the container's own. After an error the
-    /// container may still run.
-    fn shutdown<'a>(&'a self, id: &'a ContainerId, grace: Option<Duration>) -> RuntimeFuture<'a, Exit>;
-
-    /// Sends a signal, by name or number, to a container's init process.
-    fn kill<'a>(&'a self, id: &'a ContainerId, signal: &'a str) -> RuntimeFuture<'a, ()>;
-
-    /// Has the anonymous volumes of a standalone container removed with it, unless another container mounts them.
-    fn release_volumes(&self, _: &ContainerId) {}
-
-    /// Removes a container and its resources. Kills it if it is running.
-    fn remove<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()>;
-
-    /// Returns the status of a container.
-    fn inspect<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Status>;
-
-    /// Lists all containers, including those of an earlier daemon.
-    fn list(&self) -> RuntimeFuture<'_, Vec<Status>>;
-
-    /// Lists the containers of others that may write to a task's files. Only an engine has such containers.
-    fn foreign_writers(&self) -> RuntimeFuture<'_, Vec<ForeignWriter>> {
-        Box::pin(std::future::ready(Ok(Vec::new())))
-    }
-
-    /// Finds the container of a task.
-    fn of_task(&self, task: TaskId) -> RuntimeFuture<'_, Option<ContainerId>> {
-        Box::pin(async move {
-            let all = self.list().await?;
-            Ok(all.into_iter().find(|status| status.task == Some(task)).map(|status| status.id))
-        })
-    }
-
-    /// Removes the container, if any, that a cancelled [`Runtime::prepare`] has created.
-    fn cancel_prepare(&self, task: TaskId) -> RuntimeFuture<'_, ()> {
-        Box::pin(async move {
-            match self.of_task(task).await? {
-                Some(id) => self.remove(&id).await,
-                None => Ok(()),
-            }
-        })
-    }
-
-    /// Watches a container's health. The channel closes when the health checks end.
-    fn health<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, watch::Receiver<Health>>;
-
-    /// Runs a starting container's health check now, and again with growing pauses, until it passes. These failures do not count.
-    fn probe_until_healthy<'a>(&'a self, _id: &'a ContainerId) -> RuntimeFuture<'a, ()> {
-        Box::pin(std::future::pending())
-    }
-
-    /// Returns a container's health log. With an engine, the API proxies the request instead.
-    fn probes<'a>(&'a self, _: &'a ContainerId) -> RuntimeFuture<'a, Probes> {
-        Box::pin(std::future::ready(Ok(Probes::default())))
-    }
-
-    /// Returns a container's effective configuration. `assigned` stands in if the runtime has not recorded the spec. With an
-    /// engine, the API proxies the request instead.
-    fn details<'a>(&'a self, _: &'a ContainerId, assigned: ContainerSpec) -> RuntimeFuture<'a, Details> {
-        Box::pin(std::future::ready(Ok(Details { places: assigned.places(), spec: assigned, ..Details::default() })))
-    }
-
-    /// Streams a container's logs.
-    fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> RuntimeFuture<'a, LogStream>;
-
-    /// Returns a container's current resource usage.
-    fn stats<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Stats>;
-
-    /// Runs an additional process in a container.
-    fn exec<'a>(&'a self, id: &'a ContainerId, exec: Exec) -> RuntimeFuture<'a, ExecSession>;
-
-    /// Attaches to a container's stdio, even before its start. With an engine, the API proxies the request instead.
-    fn attach<'a>(&'a self, _: &'a ContainerId) -> RuntimeFuture<'a, Attached> {
-        unsupported(self, "attaching to containers")
-    }
-
-    /// As [`Runtime::attach`], but an exited container is attached from its [relaunch](Runtime::relaunch) on.
-    fn attach_ahead<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Attached> {
-        self.attach(id)
-    }
-
-    /// Resizes a container's TTY.
-    fn resize<'a>(&'a self, _: &'a ContainerId, _: Size) -> RuntimeFuture<'a, ()> {
-        unsupported(self, "resizing a terminal")
-    }
-
-    /// Returns the metadata and a tar archive of a path in a container. With an engine, the API proxies the request instead.
-    fn read_files<'a>(&'a self, _: &'a ContainerId, _: &'a Path) -> RuntimeFuture<'a, (PathStat, FileStream)> {
-        unsupported(self, "copying files")
-    }
-
-    /// Extracts an archive into a container directory. Files belong to the container's user if requested, otherwise to the
-    /// owners in the archive.
-    fn write_files<'a>(
-        &'a self,
-        _: &'a ContainerId,
-        _: &'a Path,
-        _: FileStream,
-        _as_user: bool,
-    ) -> RuntimeFuture<'a, ()> {
-        unsupported(self, "copying files")
-    }
-
-    /// Lists the local images.
-    fn images(&self) -> RuntimeFuture<'_, Vec<ImageSummary>>;
-
-    /// Returns the details of a local image. With an engine, the API proxies the request instead.
-    fn image_details<'a>(&'a self, _: &'a str) -> RuntimeFuture<'a, ImageDetails> {
-        unsupported(self, "inspecting images")
-    }
-
-    /// Streams an archive for [`Runtime::load`] or Docker. With an engine, the API proxies the request instead.
-    fn save(&self, _: BTreeSet<Export>) -> RuntimeFuture<'_, FileStream> {
-        unsupported(self, "saving images")
-    }
-
-    /// How registries are reached. None if that is an engine's configuration.
-    fn registry_options(&self) -> Option<&RegistryOptions> {
-        None
-    }
-
-    /// Resolves a reference in its registry.
-    fn describe<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, Described>;
-
-    /// Checks credentials against a registry (`HOST` or `HOST:PORT`). Returns the identity token to store in place of the
-    /// password, if there is one. With an engine, the API proxies the request instead.
-    fn login<'a>(&'a self, _: &'a str, _: &'a Credentials) -> RuntimeFuture<'a, Option<String>> {
-        unsupported(self, "registry login")
-    }
-
-    /// Pulls an image from its registry.
-    fn pull<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, ()>;
-
-    /// Gets an image that was pushed to the swarm, unless it is local, and returns the name by which a container can use it.
-    fn fetch_pushed<'a>(&'a self, _: &'a str, _: &'a dyn BlobSource) -> RuntimeFuture<'a, String> {
-        unsupported(self, "running pushed images")
-    }
-
-    /// Loads the images of an archive and returns their names.
-    fn load<'a>(&'a self, archive: &'a Path) -> RuntimeFuture<'a, Vec<String>>;
-
-    /// Tags a local image. `name` is fully qualified and includes the tag.
-    fn tag<'a>(&'a self, reference: &'a str, name: &'a str) -> RuntimeFuture<'a, ()>;
-
-    /// Unpacks a local image, and gives it the name by which another engine knows it. That may have a digest. `pulled` is the
-    /// image's digest in the registry of that name, if it came from there.
-    fn adopt_image<'a>(
-        &'a self,
-        _reference: &'a str,
-        _name: &'a str,
-        _pulled: Option<mesh_images::Digest>,
-    ) -> RuntimeFuture<'a, ()> {
-        unsupported(self, "adopting images")
-    }
-
-    /// Removes an image reference.
-    fn remove_image<'a>(&'a self, reference: &'a str) -> RuntimeFuture<'a, ()>;
-
-    /// Lists the local volumes. With an engine, the API proxies the request instead.
-    fn volumes(&self) -> RuntimeFuture<'_, Vec<Volume>> {
-        Box::pin(std::future::ready(Ok(Vec::new())))
-    }
-
-    /// The data directory and the settings of a volume, also with an engine. None if it does not exist.
-    fn find_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, Option<(PathBuf, VolumeSpec)>>;
-
-    /// All local volumes, also with an engine, each with the names of the containers that run with it.
-    fn volume_users(&self) -> RuntimeFuture<'_, std::collections::BTreeMap<String, Vec<String>>> {
-        Box::pin(async move {
-            let (volumes, containers) = (self.volumes().await?, self.list().await?);
-            let running = Vec::from_iter(containers.iter().filter(|it| matches!(it.state, State::Running { .. })));
-            let users = |volume: &Volume| {
-                running.iter().filter(|it| volume.containers.contains(&it.id)).map(|it| it.name.clone()).collect()
-            };
-            Ok(volumes.iter().map(|volume| (volume.name.clone(), users(volume))).collect())
-        })
-    }
-
-    /// As [`Runtime::volumes`], with sizes and last users. Takes a bounded time, after which sizes are partial.
-    fn volume_usage(&self) -> RuntimeFuture<'_, Vec<VolumeUsage>> {
-        Box::pin(std::future::ready(Ok(Vec::new())))
-    }
-
-    /// The bytes in each container's writable layer and logs. Bounded like [`Runtime::volume_usage`].
-    fn container_sizes<'a>(&'a self, ids: &'a [ContainerId]) -> RuntimeFuture<'a, Vec<u64>> {
-        Box::pin(std::future::ready(Ok(vec![0; ids.len()])))
-    }
-
-    /// The sum of all containers' logs. None if an engine keeps them.
-    fn log_usage(&self) -> Option<LogUsage> {
-        None
-    }
-
-    /// Creates an empty volume, unless it exists.
-    fn make_volume<'a>(&'a self, _: &'a str, _: VolumeSpec) -> RuntimeFuture<'a, ()> {
-        unsupported(self, "creating volumes")
-    }
-
-    /// Removes an unused volume and returns the bytes freed.
-    fn remove_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, u64> {
-        Box::pin(std::future::ready(Err(RuntimeError::NoVolume { name: name.to_owned() })))
-    }
-
-    /// Removes all of mesh's containers and their shared state when the node leaves the swarm. Keeps images and volumes.
-    fn leave(&self) -> RuntimeFuture<'_, ()>;
-
-    /// Removes unused images that a registry can give back, as far as the node's limits require, and returns their names.
-    fn collect_images(&self) -> RuntimeFuture<'_, Vec<String>>;
 }

@@ -68,7 +68,7 @@ pub fn hold(data: &Path) -> PathBuf {
 
 /// Whether a prune leaves a volume alone: an import holds it, a move has brought files with which no container has started yet, or it says
 /// where a move has taken its files.
-pub async fn is_spared(runtime: &dyn Runtime, volume: &str) -> bool {
+pub async fn is_spared(runtime: &Runtime, volume: &str) -> bool {
     let Ok(Some((data, _))) = runtime.find_volume(volume).await else { return false };
     let look = move || {
         let mark = read(&data);
@@ -81,7 +81,7 @@ pub async fn is_spared(runtime: &dyn Runtime, volume: &str) -> bool {
 ///
 /// # Errors
 /// A sentence for the user: a move has taken the files of one of these volumes away.
-pub async fn check_not_moved(runtime: &dyn Runtime, volumes: &[String]) -> Result<(), String> {
+pub async fn check_not_moved(runtime: &Runtime, volumes: &[String]) -> Result<(), String> {
     for volume in volumes {
         let Ok(Some((data, _))) = runtime.find_volume(volume).await else { continue };
         let moved_to = crate::oci::blocking(move || Ok(read(&data).moved_to.filter(|_| !has_files(&data)))).await;
@@ -100,7 +100,7 @@ pub async fn check_not_moved(runtime: &dyn Runtime, volumes: &[String]) -> Resul
 ///
 /// # Errors
 /// The volume cannot be found, or its mark cannot be written.
-pub async fn add_use(runtime: &dyn Runtime, volume: &str, user: Use) -> Result<(), RuntimeError> {
+pub async fn add_use(runtime: &Runtime, volume: &str, user: Use) -> Result<(), RuntimeError> {
     change_named(runtime, volume, |mark, _| mark.add(user)).await
 }
 
@@ -108,12 +108,12 @@ pub async fn add_use(runtime: &dyn Runtime, volume: &str, user: Use) -> Result<(
 ///
 /// # Errors
 /// The volume cannot be found, or its mark cannot be written.
-pub async fn note_creation(runtime: &dyn Runtime, volume: &str) -> Result<(), RuntimeError> {
+pub async fn note_creation(runtime: &Runtime, volume: &str) -> Result<(), RuntimeError> {
     change_named(runtime, volume, |mark, data| (mark.moved_to, mark.is_created) = (None, !has_files(data))).await
 }
 
 async fn change_named(
-    runtime: &dyn Runtime,
+    runtime: &Runtime,
     volume: &str,
     edit: impl FnOnce(&mut Mark, &Path) + Send + 'static,
 ) -> Result<(), RuntimeError> {
@@ -126,7 +126,7 @@ async fn change_named(
 ///
 /// # Errors
 /// The runtime cannot list them.
-pub async fn copies(runtime: &dyn Runtime, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<FoundCopy>, RuntimeError> {
+pub async fn copies(runtime: &Runtime, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<FoundCopy>, RuntimeError> {
     let mut found = Vec::new();
     for (name, running) in runtime.volume_users().await? {
         if is_wanted(&name) && !is_generated(&name) {

@@ -9,9 +9,11 @@ use bollard::models::{
 };
 use bytes::Bytes;
 use jiff::Timestamp;
+use mesh_images::{Described, Digest, ImageSummary};
 use oci_spec::distribution::Reference;
 
-use super::{ContainerId, Described, Digest, Exit, Health, ImageSummary, Output, State, Stats, Status, Stream, TASK};
+use super::TASK;
+use crate::{ContainerId, Exit, Health, Output, State, Stats, Status, Stream};
 use crate::{LogLine, RuntimeError};
 
 fn time(text: Option<&str>) -> Timestamp {

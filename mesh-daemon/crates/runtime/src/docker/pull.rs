@@ -9,7 +9,7 @@ use mesh_images::{Credentials, ImageError, Origin, familiar, repository};
 use oci_spec::distribution::Reference;
 
 use super::{DockerRuntime, failed, is};
-use crate::{Container, Runtime as _, RuntimeError};
+use crate::{Container, LocalImages as _, RuntimeError};
 
 impl DockerRuntime {
     /// Pulls a container's image as its policy says.

@@ -1,4 +1,5 @@
-//! Decorator that publishes one event for each change of a container or image, whichever caller made it. `docker events` reads them.
+//! The runtime that the daemon holds. It publishes one event for each change of a container or image, whichever caller made it.
+//! `docker events` reads them.
 
 #[cfg(test)]
 mod tests;
@@ -6,29 +7,25 @@ mod tests;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
+use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use mesh_base::locker::Locker;
-use mesh_images::{BlobSource, Credentials, Described, Digest, Export, ImageDetails, ImageSummary, RegistryOptions};
+use mesh_images::{Credentials, Digest};
 use mesh_model::container::ContainerSpec;
-use mesh_model::id::TaskId;
 use oci_spec::distribution::Reference;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
 
-use super::{
-    Attached, Container, ContainerId, Description, Details, Exec, ExecSession, Exit, FileStream, Health, LogQuery,
-    LogStream, NetworkOrder, PathStat, Probes, Runtime, RuntimeError, RuntimeFuture, Size, Started, State, Stats,
-    Status, Volume, VolumeSpec,
-};
+use super::{Container, ContainerId, Exit, Health, RuntimeDriver, RuntimeError, RuntimeFuture, Started, State, Status};
 
 /// How far a subscriber may lag before it loses events.
 const EVENT_QUEUE: usize = 1024;
-/// How long a removal waits for the killed container to exit. After that the inner removal reports the error.
+/// How long a removal waits for the killed container to exit. After that the driver's removal reports the error.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A change of a container or an image.
@@ -75,9 +72,10 @@ pub enum ImageAction {
 /// The exit code after SIGKILL.
 const KILLED: i32 = 137;
 
-/// Wraps a runtime and publishes its events.
-pub struct RuntimeWithEvents {
-    inner: Arc<dyn Runtime>,
+/// A driver and its events. The operations that have events are methods of this type, and hide the driver's methods of the same names.
+/// All other operations reach the driver through [`Deref`].
+pub struct Runtime {
+    driver: Arc<dyn RuntimeDriver>,
     events: broadcast::Sender<RuntimeEvent>,
     /// Containers known to be running, so that each exit is published once.
     running: Arc<Mutex<BTreeSet<ContainerId>>>,
@@ -97,12 +95,12 @@ struct Followed {
 
 /// Publishes a container's health if that has changed.
 async fn publish_health(
-    runtime: &dyn Runtime,
+    driver: &dyn RuntimeDriver,
     events: &broadcast::Sender<RuntimeEvent>,
     followed: &Mutex<BTreeMap<ContainerId, Followed>>,
     id: &ContainerId,
 ) {
-    let Ok(status) = runtime.inspect(id).await else { return };
+    let Ok(status) = driver.inspect(id).await else { return };
     if let Some(Followed { health, published }) = lock(followed).get_mut(id) {
         let before = std::mem::replace(published, health.borrow().clone());
         if discriminant(&before) != discriminant(published) && *published != Health::Starting {
@@ -115,13 +113,13 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
     shared.lock()
 }
 
-impl RuntimeWithEvents {
-    /// Wraps `inner`.
+impl Runtime {
+    /// Wraps `driver`.
     #[must_use]
-    pub fn new(inner: Arc<dyn Runtime>) -> Self {
+    pub fn new(driver: Arc<dyn RuntimeDriver>) -> Self {
         let events = broadcast::Sender::new(EVENT_QUEUE);
         let (locker, followers) = (Locker::default(), Mutex::default());
-        Self { inner, events, running: Arc::default(), locker, followers, followed: Arc::default() }
+        Self { driver, events, running: Arc::default(), locker, followers, followed: Arc::default() }
     }
 
     /// Subscribes to future events.
@@ -141,7 +139,7 @@ impl RuntimeWithEvents {
 
     async fn publish_action(&self, id: &ContainerId, action: ContainerAction) {
         // If the container is already gone, its removal has published the last event.
-        if let Ok(status) = self.inner.inspect(id).await {
+        if let Ok(status) = self.driver.inspect(id).await {
             self.publish(RuntimeEvent::Container(Box::new(status), action));
         }
     }
@@ -149,7 +147,7 @@ impl RuntimeWithEvents {
     /// Tracks a container that an earlier daemon started.
     async fn adopt(&self, id: &ContainerId) {
         if !self.running().contains(id)
-            && let Ok(Status { state: State::Running { .. }, .. }) = self.inner.inspect(id).await
+            && let Ok(Status { state: State::Running { .. }, .. }) = self.driver.inspect(id).await
         {
             self.running().insert(id.clone());
         }
@@ -175,12 +173,12 @@ impl RuntimeWithEvents {
 
     /// Stops a running container. Each signal is published before the exit.
     async fn stop(&self, id: &ContainerId, grace: Option<Duration>) -> Result<Exit, RuntimeError> {
-        let spec = self.inner.details(id, ContainerSpec::default()).await.unwrap_or_default().spec;
+        let spec = self.driver.details(id, ContainerSpec::default()).await.unwrap_or_default().spec;
         let signal = if spec.stop_signal.is_empty() { "TERM" } else { &spec.stop_signal };
         // The caller may have learnt before the follower that the container is unhealthy.
-        publish_health(&*self.inner, &self.events, &self.followed, id).await;
+        publish_health(&*self.driver, &self.events, &self.followed, id).await;
         self.publish_action(id, ContainerAction::Killed(signal.to_owned())).await;
-        let mut stopping = self.inner.shutdown(id, grace);
+        let mut stopping = self.driver.shutdown(id, grace);
         if let Ok(exit) = tokio::time::timeout(grace.unwrap_or_else(|| spec.stop_grace()), &mut stopping).await {
             return exit;
         }
@@ -199,7 +197,7 @@ impl RuntimeWithEvents {
         // If the kill fails or times out, the removal reports the error.
         if self.running().contains(id)
             && self.kill(id, "KILL").await.is_ok()
-            && let Ok(Ok(exit)) = tokio::time::timeout(EXIT_TIMEOUT, self.inner.wait(id)).await
+            && let Ok(Ok(exit)) = tokio::time::timeout(EXIT_TIMEOUT, self.driver.wait(id)).await
         {
             self.died(id, &exit).await;
         }
@@ -216,7 +214,7 @@ impl RuntimeWithEvents {
 
     /// The id of the local image with this reference.
     async fn image_id(&self, reference: &str) -> Option<Digest> {
-        let images = self.inner.images().await.unwrap_or_default();
+        let images = self.driver.images().await.unwrap_or_default();
         images.into_iter().find(|image| image.names.iter().any(|name| name == reference)).map(|image| image.id)
     }
 
@@ -224,11 +222,11 @@ impl RuntimeWithEvents {
         let image = &container.spec.image;
         let whole = image.parse::<Reference>().map_or_else(|_| image.clone(), |reference| reference.whole());
         let before = self.image_id(&whole).await;
-        let id = self.inner.prepare(container).await?;
+        let id = self.driver.prepare(container).await?;
         if self.image_id(&whole).await.is_some_and(|now| Some(now) != before) {
             self.publish(RuntimeEvent::Image(image.clone(), ImageAction::Pulled));
         }
-        if let Ok(status) = self.inner.inspect(&id).await
+        if let Ok(status) = self.driver.inspect(&id).await
             && status.state == State::Created
         {
             self.publish(RuntimeEvent::Container(Box::new(status), ContainerAction::Created));
@@ -237,7 +235,7 @@ impl RuntimeWithEvents {
     }
 
     async fn follow(&self, id: &ContainerId) -> Result<watch::Receiver<Health>, RuntimeError> {
-        let health = self.inner.health(id).await?;
+        let health = self.driver.health(id).await?;
         match lock(&self.followed).entry(id.clone()) {
             Entry::Occupied(_) => return Ok(health),
             Entry::Vacant(entry) => {
@@ -245,11 +243,11 @@ impl RuntimeWithEvents {
             }
         };
         let mut seen = health.clone();
-        let (inner, events, id) = (Arc::clone(&self.inner), self.events.clone(), id.clone());
+        let (driver, events, id) = (Arc::clone(&self.driver), self.events.clone(), id.clone());
         let followed = Arc::clone(&self.followed);
         let follower = async move {
             while seen.changed().await.is_ok() {
-                publish_health(&*inner, &events, &followed, &id).await;
+                publish_health(&*driver, &events, &followed, &id).await;
             }
             lock(&followed).remove(&id);
         };
@@ -260,61 +258,39 @@ impl RuntimeWithEvents {
     }
 }
 
-impl Runtime for RuntimeWithEvents {
-    fn description(&self) -> Description {
-        self.inner.description()
-    }
-
-    fn failure(&self) -> Option<String> {
-        self.inner.failure()
-    }
-
-    fn network_order(&self) -> NetworkOrder {
-        self.inner.network_order()
-    }
-
-    fn prepare<'a>(&'a self, container: &'a Container) -> RuntimeFuture<'a, ContainerId> {
+/// The operations that have events. The traits of the driver have their contracts.
+impl Runtime {
+    /// Creates a container, and publishes that and the pull of its image.
+    pub fn prepare<'a>(&'a self, container: &'a Container) -> RuntimeFuture<'a, ContainerId> {
         Box::pin(self.make(container))
     }
 
-    fn check_start<'a>(&'a self, id: &'a ContainerId, container: &'a Container) -> RuntimeFuture<'a, ()> {
-        self.inner.check_start(id, container)
+    /// Starts a container, and publishes the start once.
+    pub fn start<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Started> {
+        Box::pin(self.launch(id, self.driver.start(id)))
     }
 
-    fn start<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Started> {
-        Box::pin(self.launch(id, self.inner.start(id)))
+    /// Starts a container again, and publishes the start once.
+    pub fn relaunch<'a>(&'a self, id: &'a ContainerId, container: &'a Container) -> RuntimeFuture<'a, Started> {
+        Box::pin(self.launch(id, self.driver.relaunch(id, container)))
     }
 
-    fn relaunch<'a>(&'a self, id: &'a ContainerId, container: &'a Container) -> RuntimeFuture<'a, Started> {
-        Box::pin(self.launch(id, self.inner.relaunch(id, container)))
-    }
-
-    fn rename<'a>(&'a self, id: &'a ContainerId, name: &'a str) -> RuntimeFuture<'a, ()> {
-        self.inner.rename(id, name)
-    }
-
-    fn release_volumes(&self, id: &ContainerId) {
-        self.inner.release_volumes(id);
-    }
-
-    fn attach_ahead<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Attached> {
-        self.inner.attach_ahead(id)
-    }
-
-    fn wait<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Exit> {
+    /// Waits for a container, and publishes its exit once.
+    pub fn wait<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Exit> {
         Box::pin(async move {
             self.adopt(id).await;
-            let exit = self.inner.wait(id).await?;
+            let exit = self.driver.wait(id).await?;
             self.died(id, &exit).await;
             Ok(exit)
         })
     }
 
-    fn shutdown<'a>(&'a self, id: &'a ContainerId, grace: Option<Duration>) -> RuntimeFuture<'a, Exit> {
+    /// Stops a container, and publishes each signal, the exit and the stop.
+    pub fn shutdown<'a>(&'a self, id: &'a ContainerId, grace: Option<Duration>) -> RuntimeFuture<'a, Exit> {
         Box::pin(async move {
             self.adopt(id).await;
             let ran = self.running().contains(id);
-            let exit = if ran { self.stop(id, grace).await? } else { self.inner.shutdown(id, grace).await? };
+            let exit = if ran { self.stop(id, grace).await? } else { self.driver.shutdown(id, grace).await? };
             self.died(id, &exit).await;
             if ran {
                 self.publish_action(id, ContainerAction::Stopped).await;
@@ -323,26 +299,28 @@ impl Runtime for RuntimeWithEvents {
         })
     }
 
-    fn kill<'a>(&'a self, id: &'a ContainerId, signal: &'a str) -> RuntimeFuture<'a, ()> {
+    /// Sends a signal, and publishes it.
+    pub fn kill<'a>(&'a self, id: &'a ContainerId, signal: &'a str) -> RuntimeFuture<'a, ()> {
         Box::pin(async move {
-            self.inner.kill(id, signal).await?;
+            self.driver.kill(id, signal).await?;
             self.publish_action(id, ContainerAction::Killed(signal.to_owned())).await;
             Ok(())
         })
     }
 
-    fn remove<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()> {
+    /// Kills and removes a container, and publishes the exit before the removal.
+    pub fn remove<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()> {
         Box::pin(async move {
             self.end(id).await;
             let _guard = self.locker.lock(&id.0).await;
-            let last = self.inner.inspect(id).await;
+            let last = self.driver.inspect(id).await;
             // Publish the exit now: a concurrent `wait` may get to it only after the removal.
             if let Ok(Status { state: State::Exited(exit), .. }) = &last
                 && self.running().remove(id)
             {
                 self.publish_action(id, ContainerAction::Died(exit.code)).await;
             }
-            self.inner.remove(id).await?;
+            self.driver.remove(id).await?;
             self.running().remove(id);
             if let Ok(status) = last {
                 self.publish(RuntimeEvent::Container(Box::new(status), ContainerAction::Removed));
@@ -351,141 +329,17 @@ impl Runtime for RuntimeWithEvents {
         })
     }
 
-    fn inspect<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Status> {
-        self.inner.inspect(id)
-    }
-
-    fn list(&self) -> RuntimeFuture<'_, Vec<Status>> {
-        self.inner.list()
-    }
-
-    fn of_task(&self, task: TaskId) -> RuntimeFuture<'_, Option<ContainerId>> {
-        self.inner.of_task(task)
-    }
-
-    fn cancel_prepare(&self, task: TaskId) -> RuntimeFuture<'_, ()> {
-        self.inner.cancel_prepare(task)
-    }
-
-    fn health<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, watch::Receiver<Health>> {
+    /// Watches a container's health, and publishes each change once.
+    pub fn health<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, watch::Receiver<Health>> {
         Box::pin(self.follow(id))
     }
 
-    fn probe_until_healthy<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()> {
-        self.inner.probe_until_healthy(id)
-    }
-
-    fn probes<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Probes> {
-        self.inner.probes(id)
-    }
-
-    fn foreign_writers(&self) -> RuntimeFuture<'_, Vec<super::ForeignWriter>> {
-        self.inner.foreign_writers()
-    }
-
-    fn details<'a>(&'a self, id: &'a ContainerId, assigned: ContainerSpec) -> RuntimeFuture<'a, Details> {
-        self.inner.details(id, assigned)
-    }
-
-    fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> RuntimeFuture<'a, LogStream> {
-        self.inner.logs(id, query)
-    }
-
-    fn stats<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Stats> {
-        self.inner.stats(id)
-    }
-
-    fn exec<'a>(&'a self, id: &'a ContainerId, exec: Exec) -> RuntimeFuture<'a, ExecSession> {
-        self.inner.exec(id, exec)
-    }
-
-    fn attach<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Attached> {
-        self.inner.attach(id)
-    }
-
-    fn resize<'a>(&'a self, id: &'a ContainerId, size: Size) -> RuntimeFuture<'a, ()> {
-        self.inner.resize(id, size)
-    }
-
-    fn read_files<'a>(&'a self, id: &'a ContainerId, path: &'a Path) -> RuntimeFuture<'a, (PathStat, FileStream)> {
-        self.inner.read_files(id, path)
-    }
-
-    fn write_files<'a>(
-        &'a self,
-        id: &'a ContainerId,
-        path: &'a Path,
-        archive: FileStream,
-        as_user: bool,
-    ) -> RuntimeFuture<'a, ()> {
-        self.inner.write_files(id, path, archive, as_user)
-    }
-
-    fn images(&self) -> RuntimeFuture<'_, Vec<ImageSummary>> {
-        self.inner.images()
-    }
-
-    fn image_details<'a>(&'a self, reference: &'a str) -> RuntimeFuture<'a, ImageDetails> {
-        self.inner.image_details(reference)
-    }
-
-    fn save(&self, images: BTreeSet<Export>) -> RuntimeFuture<'_, FileStream> {
-        self.inner.save(images)
-    }
-
-    fn registry_options(&self) -> Option<&RegistryOptions> {
-        self.inner.registry_options()
-    }
-
-    fn describe<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, Described> {
-        self.inner.describe(reference, credentials)
-    }
-
-    fn login<'a>(&'a self, registry: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, Option<String>> {
-        self.inner.login(registry, credentials)
-    }
-
-    fn volumes(&self) -> RuntimeFuture<'_, Vec<Volume>> {
-        self.inner.volumes()
-    }
-
-    fn find_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, Option<(std::path::PathBuf, super::VolumeSpec)>> {
-        self.inner.find_volume(name)
-    }
-
-    fn volume_users(&self) -> RuntimeFuture<'_, std::collections::BTreeMap<String, Vec<String>>> {
-        self.inner.volume_users()
-    }
-
-    fn fetch_image<'a>(&'a self, container: &'a Container) -> RuntimeFuture<'a, ()> {
-        self.inner.fetch_image(container)
-    }
-
-    fn volume_usage(&self) -> RuntimeFuture<'_, Vec<super::VolumeUsage>> {
-        self.inner.volume_usage()
-    }
-
-    fn container_sizes<'a>(&'a self, ids: &'a [ContainerId]) -> RuntimeFuture<'a, Vec<u64>> {
-        self.inner.container_sizes(ids)
-    }
-
-    fn log_usage(&self) -> Option<super::LogUsage> {
-        self.inner.log_usage()
-    }
-
-    fn make_volume<'a>(&'a self, name: &'a str, spec: VolumeSpec) -> RuntimeFuture<'a, ()> {
-        self.inner.make_volume(name, spec)
-    }
-
-    fn remove_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, u64> {
-        self.inner.remove_volume(name)
-    }
-
-    fn leave(&self) -> RuntimeFuture<'_, ()> {
+    /// Stops all containers in order, removes them, and publishes both.
+    pub fn leave(&self) -> RuntimeFuture<'_, ()> {
         Box::pin(async move {
-            let all = self.inner.list().await.unwrap_or_default();
+            let all = self.driver.list().await.unwrap_or_default();
             join_all(all.iter().map(|one| self.end_in_order(&one.id))).await;
-            self.inner.leave().await?;
+            self.driver.leave().await?;
             self.running().clear();
             for one in all {
                 self.publish(RuntimeEvent::Container(Box::new(one), ContainerAction::Removed));
@@ -494,21 +348,19 @@ impl Runtime for RuntimeWithEvents {
         })
     }
 
-    fn pull<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, ()> {
+    /// Pulls an image, and publishes the pull.
+    pub fn pull<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, ()> {
         Box::pin(async move {
-            self.inner.pull(reference, credentials).await?;
+            self.driver.pull(reference, credentials).await?;
             self.publish(RuntimeEvent::Image(reference.to_owned(), ImageAction::Pulled));
             Ok(())
         })
     }
 
-    fn fetch_pushed<'a>(&'a self, reference: &'a str, source: &'a dyn BlobSource) -> RuntimeFuture<'a, String> {
-        self.inner.fetch_pushed(reference, source)
-    }
-
-    fn load<'a>(&'a self, archive: &'a Path) -> RuntimeFuture<'a, Vec<String>> {
+    /// Loads an archive, and publishes each name.
+    pub fn load<'a>(&'a self, archive: &'a Path) -> RuntimeFuture<'a, Vec<String>> {
         Box::pin(async move {
-            let names = self.inner.load(archive).await?;
+            let names = self.driver.load(archive).await?;
             for name in &names {
                 self.publish(RuntimeEvent::Image(name.clone(), ImageAction::Loaded));
             }
@@ -516,38 +368,40 @@ impl Runtime for RuntimeWithEvents {
         })
     }
 
-    fn tag<'a>(&'a self, reference: &'a str, name: &'a str) -> RuntimeFuture<'a, ()> {
+    /// Tags an image, and publishes the name.
+    pub fn tag<'a>(&'a self, reference: &'a str, name: &'a str) -> RuntimeFuture<'a, ()> {
         Box::pin(async move {
-            self.inner.tag(reference, name).await?;
+            self.driver.tag(reference, name).await?;
             self.publish(RuntimeEvent::Image(name.to_owned(), ImageAction::Tagged));
             Ok(())
         })
     }
 
-    fn adopt_image<'a>(
-        &'a self,
-        reference: &'a str,
-        name: &'a str,
-        pulled: Option<mesh_images::Digest>,
-    ) -> RuntimeFuture<'a, ()> {
-        self.inner.adopt_image(reference, name, pulled)
-    }
-
-    fn remove_image<'a>(&'a self, reference: &'a str) -> RuntimeFuture<'a, ()> {
+    /// Removes a reference, and publishes the removal.
+    pub fn remove_image<'a>(&'a self, reference: &'a str) -> RuntimeFuture<'a, ()> {
         Box::pin(async move {
-            self.inner.remove_image(reference).await?;
+            self.driver.remove_image(reference).await?;
             self.publish(RuntimeEvent::Image(reference.to_owned(), ImageAction::Untagged));
             Ok(())
         })
     }
 
-    fn collect_images(&self) -> RuntimeFuture<'_, Vec<String>> {
+    /// Removes unused images, and publishes each name.
+    pub fn collect_images(&self) -> RuntimeFuture<'_, Vec<String>> {
         Box::pin(async move {
-            let names = self.inner.collect_images().await?;
+            let names = self.driver.collect_images().await?;
             for name in &names {
                 self.publish(RuntimeEvent::Image(name.clone(), ImageAction::Untagged));
             }
             Ok(names)
         })
+    }
+}
+
+impl Deref for Runtime {
+    type Target = dyn RuntimeDriver;
+
+    fn deref(&self) -> &Self::Target {
+        &*self.driver
     }
 }

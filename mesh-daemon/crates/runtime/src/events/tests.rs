@@ -5,6 +5,7 @@ use mesh_model::container::ContainerSpec;
 use mesh_model::id::TaskId;
 
 use super::*;
+use crate::Containers as _;
 use crate::fake::{FakeRuntime, Script};
 
 fn container() -> Container {
@@ -29,7 +30,7 @@ fn actions(events: &mut broadcast::Receiver<RuntimeEvent>) -> Vec<ContainerActio
 
 #[tokio::test]
 async fn each_lifecycle_event_is_published_once() {
-    let runtime = RuntimeWithEvents::new(fake(&Script::default()));
+    let runtime = Runtime::new(fake(&Script::default()));
     let mut events = runtime.subscribe();
     let id = runtime.prepare(&container()).await.unwrap();
     for _ in 0..2 {
@@ -51,8 +52,7 @@ async fn each_lifecycle_event_is_published_once() {
 #[tokio::test(start_paused = true)]
 async fn signals_and_health_changes_are_published() {
     let soon = Duration::from_millis(30);
-    let runtime =
-        RuntimeWithEvents::new(fake(&Script { healthy: Some(soon), unhealthy: Some(2 * soon), ..Script::default() }));
+    let runtime = Runtime::new(fake(&Script { healthy: Some(soon), unhealthy: Some(2 * soon), ..Script::default() }));
     let mut events = runtime.subscribe();
     let id = runtime.prepare(&container()).await.unwrap();
     runtime.start(&id).await.unwrap();
@@ -74,8 +74,7 @@ async fn signals_and_health_changes_are_published() {
 #[tokio::test(start_paused = true)]
 async fn the_stop_of_an_unhealthy_container_is_published_after_its_cause() {
     let soon = Duration::from_millis(30);
-    let runtime =
-        RuntimeWithEvents::new(fake(&Script { healthy: Some(soon), unhealthy: Some(2 * soon), ..Script::default() }));
+    let runtime = Runtime::new(fake(&Script { healthy: Some(soon), unhealthy: Some(2 * soon), ..Script::default() }));
     let id = runtime.prepare(&container()).await.unwrap();
     runtime.start(&id).await.unwrap();
     let mut health = runtime.health(&id).await.unwrap();
@@ -93,14 +92,14 @@ async fn events_of_an_earlier_daemon_are_not_repeated() {
     let inner = fake(&Script::default());
     let id = inner.prepare(&container()).await.unwrap();
     inner.start(&id).await.unwrap();
-    let runtime = RuntimeWithEvents::new(Arc::clone(&inner) as Arc<dyn Runtime>);
+    let runtime = Runtime::new(Arc::clone(&inner) as Arc<dyn RuntimeDriver>);
     let mut events = runtime.subscribe();
     runtime.prepare(&container()).await.unwrap();
     runtime.start(&id).await.unwrap();
     assert_eq!(actions(&mut events), []);
     // The exit is published only if the container was running when it was adopted.
     inner.end(&id, 3).unwrap();
-    let again = RuntimeWithEvents::new(inner as Arc<dyn Runtime>);
+    let again = Runtime::new(inner as Arc<dyn RuntimeDriver>);
     let mut later = again.subscribe();
     runtime.wait(&id).await.unwrap();
     again.wait(&id).await.unwrap();
@@ -109,7 +108,7 @@ async fn events_of_an_earlier_daemon_are_not_repeated() {
 
 #[tokio::test]
 async fn removing_a_running_container_publishes_its_exit_first() {
-    let runtime = RuntimeWithEvents::new(fake(&Script::default()));
+    let runtime = Runtime::new(fake(&Script::default()));
     let id = runtime.prepare(&container()).await.unwrap();
     runtime.start(&id).await.unwrap();
     let mut events = runtime.subscribe();
@@ -122,7 +121,7 @@ async fn removing_a_running_container_publishes_its_exit_first() {
 
 #[tokio::test]
 async fn a_stop_event_follows_the_exit_event_of_a_concurrent_wait() {
-    let runtime = RuntimeWithEvents::new(fake(&Script::default()));
+    let runtime = Runtime::new(fake(&Script::default()));
     let id = runtime.prepare(&container()).await.unwrap();
     runtime.start(&id).await.unwrap();
     let mut events = runtime.subscribe();
@@ -142,7 +141,7 @@ async fn a_stop_event_follows_the_exit_event_of_a_concurrent_wait() {
 #[tokio::test]
 async fn a_removal_publishes_a_pending_exit() {
     let inner = fake(&Script::default());
-    let runtime = RuntimeWithEvents::new(Arc::clone(&inner) as Arc<dyn Runtime>);
+    let runtime = Runtime::new(Arc::clone(&inner) as Arc<dyn RuntimeDriver>);
     let id = runtime.prepare(&container()).await.unwrap();
     runtime.start(&id).await.unwrap();
     let mut events = runtime.subscribe();

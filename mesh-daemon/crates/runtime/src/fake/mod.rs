@@ -14,9 +14,10 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::driver::{ContainerAccess, Containers, Features, LocalImages, LocalVolumes, Monitoring, unsupported};
 use super::{
     Container, ContainerId, Description, Exec, ExecSession, Exit, Health, LogLine, LogQuery, LogStream, NetworkOrder,
-    Runtime, RuntimeError, RuntimeFuture, Started, State, Stats, Status, Stream,
+    RuntimeError, RuntimeFuture, Started, State, Stats, Status, Stream,
 };
 
 /// The scripted behaviour of a container.
@@ -264,25 +265,17 @@ impl FakeRuntime {
     }
 }
 
-const UNSUPPORTED: &str = "fake";
-
-fn not_simulated<T: Send + 'static>(what: &'static str) -> RuntimeFuture<'static, T> {
-    Box::pin(std::future::ready(Err(RuntimeError::Unsupported { what, runtime: UNSUPPORTED })))
-}
-
-impl Runtime for FakeRuntime {
+impl Features for FakeRuntime {
     fn description(&self) -> Description {
         Description { name: "fake", engine: "nothing runs".to_owned(), lacks: Vec::new(), security: Vec::new() }
-    }
-
-    fn find_volume<'a>(&'a self, _: &'a str) -> RuntimeFuture<'a, Option<(std::path::PathBuf, super::VolumeSpec)>> {
-        Box::pin(std::future::ready(Ok(None)))
     }
 
     fn network_order(&self) -> NetworkOrder {
         NetworkOrder::BeforeStart
     }
+}
 
+impl Containers for FakeRuntime {
     fn prepare<'a>(&'a self, container: &'a Container) -> RuntimeFuture<'a, ContainerId> {
         Box::pin(self.make(container))
     }
@@ -336,6 +329,17 @@ impl Runtime for FakeRuntime {
         Box::pin(std::future::ready(ids.iter().map(|id| self.status(id)).collect()))
     }
 
+    fn leave(&self) -> RuntimeFuture<'_, ()> {
+        Box::pin(async move {
+            for status in self.list().await? {
+                self.remove(&status.id).await?;
+            }
+            Ok(())
+        })
+    }
+}
+
+impl Monitoring for FakeRuntime {
     fn health<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, watch::Receiver<Health>> {
         Box::pin(async move {
             let fake = self.get(id)?;
@@ -385,11 +389,15 @@ impl Runtime for FakeRuntime {
     fn stats<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Stats> {
         Box::pin(std::future::ready(self.get(id).map(|_| Stats::default())))
     }
+}
 
+impl ContainerAccess for FakeRuntime {
     fn exec<'a>(&'a self, _: &'a ContainerId, _: Exec) -> RuntimeFuture<'a, ExecSession> {
-        not_simulated("exec")
+        unsupported(self, "exec")
     }
+}
 
+impl LocalImages for FakeRuntime {
     fn images(&self) -> RuntimeFuture<'_, Vec<ImageSummary>> {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
@@ -399,7 +407,7 @@ impl Runtime for FakeRuntime {
     }
 
     fn load<'a>(&'a self, _: &'a Path) -> RuntimeFuture<'a, Vec<String>> {
-        not_simulated("an archive of images")
+        unsupported(self, "an archive of images")
     }
 
     fn tag<'a>(&'a self, _: &'a str, _: &'a str) -> RuntimeFuture<'a, ()> {
@@ -410,22 +418,19 @@ impl Runtime for FakeRuntime {
         Box::pin(std::future::ready(Ok(())))
     }
 
+    fn collect_images(&self) -> RuntimeFuture<'_, Vec<String>> {
+        Box::pin(std::future::ready(Ok(Vec::new())))
+    }
+
     fn describe<'a>(&'a self, reference: &'a str, _credentials: &'a Credentials) -> RuntimeFuture<'a, Described> {
         let unknown = ImageError::Unknown { reference: reference.to_owned() };
         Box::pin(std::future::ready(Err(unknown.into())))
     }
+}
 
-    fn leave(&self) -> RuntimeFuture<'_, ()> {
-        Box::pin(async move {
-            for status in self.list().await? {
-                self.remove(&status.id).await?;
-            }
-            Ok(())
-        })
-    }
-
-    fn collect_images(&self) -> RuntimeFuture<'_, Vec<String>> {
-        Box::pin(std::future::ready(Ok(Vec::new())))
+impl LocalVolumes for FakeRuntime {
+    fn find_volume<'a>(&'a self, _: &'a str) -> RuntimeFuture<'a, Option<(std::path::PathBuf, super::VolumeSpec)>> {
+        Box::pin(std::future::ready(Ok(None)))
     }
 }
 
