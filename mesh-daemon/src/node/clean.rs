@@ -8,7 +8,7 @@ use super::startup::runtime::{self, Opened, now};
 use crate::api;
 use crate::datapath::{Pins, reconcile};
 use crate::report::chain;
-use crate::runtime::{Runtime as _, RuntimeWithEvents, netns};
+use crate::runtime::{Runtime, netns};
 
 /// Stops everything that a stopped daemon left running. Stored state is kept, so the node keeps its identity.
 ///
@@ -21,13 +21,13 @@ pub async fn clean(config: Config) -> Result<(), NodeError> {
     // The DNS sockets that it hands over are no longer needed.
     drop(port_holder::take_over(&paths.port_holder()));
     let Opened { runtime, .. } = runtime::open(&paths.root, &config.listeners.socket, &config.runtime, now).await?;
-    machine(&paths, &RuntimeWithEvents::new(runtime), &config.datapath.pins).await;
+    machine(&paths, &runtime, &config.datapath.pins).await;
     Ok(())
 }
 
 /// Removes containers, task links, namespaces and the data path. Failures are logged.
-pub(super) async fn machine(paths: &Paths, with_events: &RuntimeWithEvents, pins: &Pins) {
-    if let Err(error) = with_events.leave().await {
+pub(super) async fn machine(paths: &Paths, runtime: &Runtime, pins: &Pins) {
+    if let Err(error) = runtime.leave().await {
         tracing::warn!(error = &error as &dyn std::error::Error, "failed to remove containers");
     }
     if let Err(error) = crate::tree::remove(&paths.restarts()) {

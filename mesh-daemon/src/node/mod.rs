@@ -43,7 +43,6 @@ use crate::model::clock::Clock;
 pub use crate::model::resources::GenericResource;
 use crate::node::startup::{covered_root, preflight, runtime};
 use crate::report::chain;
-use crate::runtime::RuntimeWithEvents;
 use crate::supervisor::Supervisor;
 use crate::{agent, cluster};
 
@@ -132,7 +131,6 @@ async fn open_context(config: &Config, paths: Paths) -> Result<Arc<NodeContext>,
         firewall: context::firewall::Firewall::open(config.root.join("firewall.json")),
         clock: Clock::new(config.clock),
         datapath: config.datapath.clone(),
-        runtime_with_events: Arc::new(RuntimeWithEvents::new(Arc::clone(&runtime))),
         restart_grace: config.restart_grace,
         published_at: config.published_at,
         runtime,

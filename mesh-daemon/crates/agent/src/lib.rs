@@ -131,7 +131,7 @@ pub struct AgentConfig {
     /// The node's identity and addresses.
     pub node_addresses: NodeAddresses,
     /// The container runtime.
-    pub runtime: Arc<dyn Runtime>,
+    pub runtime: Arc<Runtime>,
     /// The wall clock.
     pub clock: Clock,
     /// Manager addresses and connections.
@@ -454,7 +454,7 @@ async fn shared(
 }
 
 /// Periodically removes unused images that exceed the runtime's limits.
-async fn collect_images(runtime: Arc<dyn Runtime>) {
+async fn collect_images(runtime: Arc<Runtime>) {
     loop {
         tokio::time::sleep(IMAGE_GC_INTERVAL).await;
         match runtime.collect_images().await {

@@ -114,7 +114,7 @@ pub trait Containers: Send + Sync + 'static {
     fn image(&self, reference: String, credentials: Credentials) -> ApiFuture<'_, types::Distribution>;
 
     /// The container runtime.
-    fn containers(&self) -> Arc<dyn Runtime>;
+    fn containers(&self) -> Arc<Runtime>;
 
     /// Subscribes to container and image events.
     fn runtime_events(&self) -> broadcast::Receiver<RuntimeEvent>;

@@ -188,7 +188,7 @@ impl ApiContext {
     }
 
     /// The container runtime.
-    fn runtime(&self) -> Arc<dyn Runtime> {
+    fn runtime(&self) -> Arc<Runtime> {
         self.containers.containers()
     }
 

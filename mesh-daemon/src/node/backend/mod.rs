@@ -42,7 +42,7 @@ use crate::model::task::{Task, TaskStatus};
 use crate::model::volume::Protections;
 use crate::report::chain;
 use crate::runtime::images::{Credentials, Described};
-use crate::runtime::{Runtime, RuntimeEvent, RuntimeWithEvents, State};
+use crate::runtime::{Runtime, RuntimeEvent, State};
 use crate::store::Store;
 
 /// A request from the API to the node's main loop.
@@ -219,12 +219,12 @@ impl api::Containers for ApiBackend {
         })
     }
 
-    fn containers(&self) -> Arc<dyn Runtime> {
-        Arc::<RuntimeWithEvents>::clone(&self.context.runtime_with_events)
+    fn containers(&self) -> Arc<Runtime> {
+        Arc::clone(&self.context.runtime)
     }
 
     fn runtime_events(&self) -> broadcast::Receiver<RuntimeEvent> {
-        self.context.runtime_with_events.subscribe()
+        self.context.runtime.subscribe()
     }
 
     fn engine(&self) -> Option<PathBuf> {

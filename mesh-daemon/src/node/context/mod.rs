@@ -19,8 +19,8 @@ use crate::api::Api;
 use crate::model::clock::Clock;
 use crate::model::cluster::PublishedAt;
 use crate::model::node::NodeDescription;
+use crate::runtime::Runtime;
 use crate::runtime::images::BlobStore;
-use crate::runtime::{Runtime, RuntimeWithEvents};
 use crate::store::Store;
 use crate::supervisor::Supervisor;
 
@@ -33,15 +33,13 @@ pub(crate) struct NodeContext {
     pub(crate) datapath: DatapathConfig,
     pub(crate) restart_grace: Duration,
     pub(crate) published_at: Option<PublishedAt>,
-    pub(crate) runtime: Arc<dyn Runtime>,
+    pub(crate) runtime: Arc<Runtime>,
     pub(crate) blobs: Arc<BlobStore>,
     pub(crate) engine: Option<PathBuf>,
     /// Where an import finds the Docker Engine.
     pub(crate) docker_socket: PathBuf,
     pub(crate) oci_runtime: Option<PathBuf>,
     pub(crate) socket_mounts: socket_mounts::SocketMounts,
-    /// The same runtime, wrapped to publish events.
-    pub(crate) runtime_with_events: Arc<RuntimeWithEvents>,
     pub(crate) description: NodeDescription,
     pub(crate) stores: watch::Sender<Option<Store>>,
     pub(crate) floating: agent::FloatingConfig,

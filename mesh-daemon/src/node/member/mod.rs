@@ -196,7 +196,7 @@ impl RunningMember {
         let (here, announcement) = local_node(&context, &key_store, &remotes, &mut tasks, &stop).await?;
         let (agent, agent_events) = Agent::new(agent::AgentConfig {
             node_addresses: here,
-            runtime: Arc::clone(&context.runtime_with_events) as _,
+            runtime: Arc::clone(&context.runtime),
             clock: context.clock.clone(),
             managers: Arc::clone(&remotes) as _,
             announcement: announcement.subscribe(),

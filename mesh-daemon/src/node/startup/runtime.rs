@@ -55,7 +55,7 @@ pub struct RuntimeChoice {
 
 /// An open runtime.
 pub(crate) struct Opened {
-    pub(crate) runtime: Arc<dyn Runtime>,
+    pub(crate) runtime: Arc<Runtime>,
     /// The Docker Engine's socket, if that is the runtime.
     pub(crate) engine: Option<PathBuf>,
 }
@@ -125,7 +125,8 @@ pub(crate) async fn open(
             if let Some(state) = &choice.state {
                 options.state.clone_from(state);
             }
-            Ok(Opened { runtime: Arc::new(OciRuntime::open(options, clock).await?), engine: None })
+            let driver = OciRuntime::open(options, clock).await?;
+            Ok(Opened { runtime: Arc::new(Runtime::new(Arc::new(driver))), engine: None })
         }
         RuntimeKind::Docker => {
             if !choice.registries.mirrors.is_empty() {
@@ -137,14 +138,14 @@ pub(crate) async fn open(
             let host = &choice.docker_host;
             let socket = host.strip_prefix("unix://").ok_or_else(|| NodeError::DockerHost(host.clone()))?;
             let socket = PathBuf::from(socket);
-            let runtime = DockerRuntime::open(&socket, &root.join("containers")).await?.with_api(api);
-            Ok(Opened { runtime: Arc::new(runtime), engine: Some(socket) })
+            let driver = DockerRuntime::open(&socket, &root.join("containers")).await?.with_api(api);
+            Ok(Opened { runtime: Arc::new(Runtime::new(Arc::new(driver))), engine: Some(socket) })
         }
     }
 }
 
 /// Runtime details for `docker info`.
-pub(crate) fn facts(runtime: &dyn Runtime, root: &Path) -> crate::api::RuntimeFacts {
+pub(crate) fn facts(runtime: &Runtime, root: &Path) -> crate::api::RuntimeFacts {
     let description = runtime.description();
     crate::api::RuntimeFacts {
         name: description.name.to_owned(),

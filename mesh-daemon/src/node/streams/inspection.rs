@@ -27,7 +27,7 @@ const ACCEPT_TIMEOUT: Duration = Duration::from_millis(200);
 /// The embedded DNS server has its sockets in each task.
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
-pub(crate) async fn inspect(runtime: &dyn Runtime) -> Result<Inspections, RpcError> {
+pub(crate) async fn inspect(runtime: &Runtime) -> Result<Inspections, RpcError> {
     let failed =
         |error: &dyn std::error::Error| RpcError::new(Code::Internal, format!("inspect tasks: {}", chain(error)));
     let containers = runtime.list().await.map_err(|error| failed(&error))?;

@@ -40,14 +40,14 @@ impl LogRequest {
 }
 
 /// Streams the logs of the task's container.
-pub(crate) async fn written(runtime: &dyn Runtime, wanted: LogRequest) -> Stream<Bytes> {
+pub(crate) async fn written(runtime: &Runtime, wanted: LogRequest) -> Stream<Bytes> {
     match lines(runtime, wanted).await {
         Ok(lines) => lines.map(|line| Ok(encode(&line.map_err(|error| rpc_error(&error))?))).boxed(),
         Err(rpc_error) => futures_util::stream::iter([Err(rpc_error)]).boxed(),
     }
 }
 
-async fn lines(runtime: &dyn Runtime, wanted: LogRequest) -> Result<runtime::LogStream, RpcError> {
+async fn lines(runtime: &Runtime, wanted: LogRequest) -> Result<runtime::LogStream, RpcError> {
     // A task that never had a container has written nothing.
     let Some(container) = runtime.of_task(wanted.task).await.map_err(|error| rpc_error(&error))? else {
         return Ok(futures_util::stream::empty().boxed());

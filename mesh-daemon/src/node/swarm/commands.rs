@@ -222,7 +222,7 @@ fn begin(tx: &mut Tx, cluster: &Cluster, own: &Object) -> Result<(), crate::stor
 }
 
 /// Builds the node description.
-pub(crate) fn description(runtime: &dyn Runtime, config: &crate::node::Config) -> NodeDescription {
+pub(crate) fn description(runtime: &Runtime, config: &crate::node::Config) -> NodeDescription {
     let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let kibibytes = meminfo
         .lines()

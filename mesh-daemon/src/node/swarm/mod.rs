@@ -109,7 +109,7 @@ impl Owner for Node {
                 let context = &self.context;
                 // A pass that outlasts the agent would attach programs and create devices again.
                 context.snapshot.until_datapath_is_idle().await;
-                clean::machine(&context.paths, &context.runtime_with_events, &context.datapath.pins).await;
+                clean::machine(&context.paths, &context.runtime, &context.datapath.pins).await;
                 context.firewall.follow(Default::default()).await;
             }
         }

@@ -42,7 +42,7 @@ pub(crate) enum FetchError {
 
 /// Returns the image's local name. Blobs that one manager has given are not asked of the next.
 pub(crate) async fn fetch(
-    runtime: &dyn Runtime,
+    runtime: &Runtime,
     managers: &dyn Managers,
     own: NodeId,
     reference: &str,

@@ -40,7 +40,7 @@ const MAX_ENTRIES: usize = 16_384;
 /// The ledger of a node: an [entry](Ledger::files) for each service and each of its volumes or directories that has files.
 pub(super) struct Ledger {
     folder: PathBuf,
-    runtime: Arc<dyn Runtime>,
+    runtime: Arc<Runtime>,
     inspector: Inspector,
     /// The number of running tasks, by the file of an entry.
     users: Mutex<BTreeMap<PathBuf, usize>>,
@@ -99,7 +99,7 @@ impl fmt::Display for Loss {
 }
 
 impl Ledger {
-    pub(super) fn new(folder: PathBuf, runtime: Arc<dyn Runtime>) -> Self {
+    pub(super) fn new(folder: PathBuf, runtime: Arc<Runtime>) -> Self {
         let (inspector, users, saving) = Default::default();
         Self { folder, runtime, inspector, users, saving }
     }

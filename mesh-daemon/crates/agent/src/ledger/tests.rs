@@ -22,7 +22,7 @@ impl Fixture {
         // /tmp may be a tmpfs.
         let folder = tempfile::tempdir_in("/var/tmp").unwrap();
         let runtime = FakeRuntime::new(Timestamp::UNIX_EPOCH, Box::new(|_| Script::default()));
-        let ledger = Ledger::new(folder.path().join("ledger"), Arc::new(runtime));
+        let ledger = Ledger::new(folder.path().join("ledger"), Arc::new(Runtime::new(Arc::new(runtime))));
         let mounts = ["data", "spool"].map(|name| {
             let path = folder.path().join(name);
             fs::create_dir_all(path.join("lost+found")).unwrap();

@@ -45,7 +45,7 @@ pub(crate) fn policy(task: &Task, assignments: &Assignments) -> Option<Policy> {
 
 /// Publishes a report every second while there is something to report.
 pub(crate) async fn sample(
-    runtime: Arc<dyn Runtime>,
+    runtime: Arc<Runtime>,
     assignments: watch::Receiver<Assignments>,
     load: watch::Sender<LoadReport>,
 ) {
@@ -59,7 +59,7 @@ pub(crate) async fn sample(
             stream::iter(tasks).map(|(task, policy, container)| {
                 let (runtime, before) = (Arc::clone(&runtime), cpu_times.get(&task).copied());
                 async move {
-                    Some((task, timeout(SAMPLE_TIMEOUT, measure(&*runtime, container, &policy, before)).await.ok()??))
+                    Some((task, timeout(SAMPLE_TIMEOUT, measure(&runtime, container, &policy, before)).await.ok()??))
                 }
             });
         let measured: Vec<_> = measured.buffer_unordered(MAX_IN_FLIGHT).filter_map(std::future::ready).collect().await;
@@ -79,7 +79,7 @@ fn autoscaled_tasks(assignments: &Assignments) -> Vec<(TaskId, Policy, Container
 }
 
 async fn measure(
-    runtime: &dyn Runtime,
+    runtime: &Runtime,
     container: ContainerStatus,
     policy: &Policy,
     before: Option<CpuTime>,

@@ -85,7 +85,7 @@ pub(super) enum SessionMessage {
 pub(super) struct Session {
     pub(super) managers: Arc<dyn Managers>,
     /// The runtime, for the inventory. A simulation has none.
-    pub(super) runtime: Option<Arc<dyn Runtime>>,
+    pub(super) runtime: Option<Arc<Runtime>>,
     pub(super) announcement: watch::Receiver<Announcement>,
     pub(super) reporter: StatusReporter,
     /// The version that the data path has applied.

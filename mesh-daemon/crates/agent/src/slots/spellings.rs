@@ -12,7 +12,7 @@ use mesh_runtime::{ContainerId, Runtime};
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The places of a container, also behind their links. `spec` stands in if the runtime has not recorded one.
-pub(crate) async fn places_of(runtime: &dyn Runtime, container: &ContainerId, spec: ContainerSpec) -> Places {
+pub(crate) async fn places_of(runtime: &Runtime, container: &ContainerId, spec: ContainerSpec) -> Places {
     let assigned = spec.places();
     resolve(runtime.details(container, spec).await.map_or(assigned, |details| details.places)).await
 }

@@ -119,7 +119,7 @@ impl TaskRunner {
         let rank = Rank::of(task.is_exclusive(), task.job_iteration.is_some());
         let user = Use { service: task.service_name.clone(), slot: task.slot, rank, stamp: task.stamp.clone() };
         for mount in mounts.iter().filter(|mount| mount.is_passed_on() && mount.location()[1].is_empty()) {
-            if let Err(error) = volume_marks::add_use(&*self.shared.runtime, &mount.source, user.clone()).await {
+            if let Err(error) = volume_marks::add_use(&self.shared.runtime, &mount.source, user.clone()).await {
                 tracing::warn!(volume = mount.source, error = chain(&error), "failed to record who uses a volume");
             }
         }

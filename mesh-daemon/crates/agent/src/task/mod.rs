@@ -70,7 +70,7 @@ pub(super) enum TaskCommand {
 
 /// State shared by all task runners.
 pub(super) struct TaskContext {
-    pub(super) runtime: Arc<dyn Runtime>,
+    pub(super) runtime: Arc<Runtime>,
     pub(super) managers: Arc<dyn super::Managers>,
     /// Cache of secrets and configs.
     pub(super) payloads: Arc<Payloads>,
@@ -390,7 +390,7 @@ impl TaskRunner {
             let (node, image) = (shared.node_addresses.node, container.spec.image.clone());
             container.pull = PullPolicy::Missing;
             container.spec.image = tokio::select! {
-                name = Box::pin(crate::container::pushed_image::fetch(&*shared.runtime, &*shared.managers, node, &image)) => {
+                name = Box::pin(crate::container::pushed_image::fetch(&shared.runtime, &*shared.managers, node, &image)) => {
                     name.map_err(|error| rejected(chain(&error)))?
                 }
                 end = self.until_shutdown_desired() => return Err(end),

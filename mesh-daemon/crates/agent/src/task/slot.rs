@@ -18,7 +18,7 @@ use crate::slots::places_of;
 impl TaskRunner {
     /// Finds out where the prepared container can write. Fails if its service keeps data, and a part of that would not last.
     pub(super) async fn find_places(&mut self, assigned: &AssignedTask, container: &Container) -> Result<(), String> {
-        let (runtime, spec) = (&*self.shared.runtime, &container.spec);
+        let (runtime, spec) = (&self.shared.runtime, &container.spec);
         let Some(id) = &self.container else { return Ok(()) };
         if spec.writes_shared_files() {
             self.places = places_of(runtime, id, spec.clone()).await;

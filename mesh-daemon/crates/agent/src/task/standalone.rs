@@ -190,7 +190,7 @@ impl ContainerRunner<'_> {
         let mut permit = self.task.acquire_permit(&self.assigned).await?;
         let start = async {
             let volumes = self.assigned.task.spec.container.volume_names();
-            volume_marks::check_not_moved(&*shared.runtime, &volumes).await.map_err(failed)?;
+            volume_marks::check_not_moved(&shared.runtime, &volumes).await.map_err(failed)?;
             let container = self.task.describe(&self.assigned).await?;
             let order = shared.runtime.network_order();
             if order == NetworkOrder::BeforeStart {

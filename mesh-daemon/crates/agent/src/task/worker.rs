@@ -120,7 +120,7 @@ impl Worker {
 async fn occupy(shared: &TaskContext, found: &[Status]) {
     let mut found: Vec<_> = found.iter().collect();
     found.sort_by_key(|status| if let State::Exited(exit) = &status.state { Some(exit.at) } else { None });
-    let places = found.iter().map(|status| slots::places_of(&*shared.runtime, &status.id, ContainerSpec::default()));
+    let places = found.iter().map(|status| slots::places_of(&shared.runtime, &status.id, ContainerSpec::default()));
     for (status, places) in found.iter().zip(join_all(places.collect::<Vec<_>>()).await) {
         if let (Some(task), Some(name)) = (status.task, status.labels.get(TASK_NAME_LABEL)) {
             shared.slots.adopt(task, name, places, &status.state);

@@ -137,7 +137,7 @@ impl MoveError {
 /// One request, on a thread that may block.
 struct Job {
     request: MoveRequest,
-    runtime: Arc<dyn Runtime>,
+    runtime: Arc<Runtime>,
     /// The leader, which has the blobs of pushed images.
     link: ManagerClient,
     tokio: tokio::runtime::Handle,
@@ -146,7 +146,7 @@ struct Job {
 
 /// Serves a request until the leader closes its stream.
 pub async fn serve(
-    runtime: Arc<dyn Runtime>,
+    runtime: Arc<Runtime>,
     link: ManagerClient,
     request: MoveRequest,
     mut down: Stream<Bytes>,

@@ -27,7 +27,7 @@ pub(crate) fn check(name: &str, protections: &Protections) -> Result<(), Error> 
 
 /// Fails if a container would take the empty volume that a move has left for the data.
 pub(crate) async fn check_not_moved(api: &ApiContext, volumes: &[String]) -> Result<(), Error> {
-    let checked = volume_marks::check_not_moved(&*api.runtime(), volumes).await;
+    let checked = volume_marks::check_not_moved(&api.runtime(), volumes).await;
     checked.map_err(|message| Error::Refused { status: StatusCode::CONFLICT, message })
 }
 

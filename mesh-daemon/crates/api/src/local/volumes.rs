@@ -102,7 +102,7 @@ pub(crate) async fn create(
         spec.labels.insert(VolumeSpec::ANONYMOUS.to_owned(), String::new());
     }
     api.runtime().make_volume(&name, spec).await.map_err(|error| runtime_error(&error))?;
-    volume_marks::note_creation(&*api.runtime(), &name).await.map_err(|error| runtime_error(&error))?;
+    volume_marks::note_creation(&api.runtime(), &name).await.map_err(|error| runtime_error(&error))?;
     api.events.add(event::volume(&name, "create", api.node.now()));
     Ok((StatusCode::CREATED, inspect(State(api), Path(name)).await?))
 }
@@ -144,7 +144,7 @@ pub(crate) async fn prune(
     }));
     for name in volume_guard::prunable(&api, sizes.keys().cloned().collect()).await {
         let _no_move = volume_marks::ARRIVING.lock().await;
-        if volume_marks::is_spared(&*api.runtime(), &name).await {
+        if volume_marks::is_spared(&api.runtime(), &name).await {
             continue;
         }
         match destroy(&api, &name).await {

@@ -24,7 +24,7 @@ pub(crate) async fn forward(api: &ApiContext, socket: &Path, request: Request<Bo
     };
     let response = engine::forward(api, socket, request).await?;
     if let Some(volume) = created.filter(|volume| !volume.name.is_empty() && response.status().is_success())
-        && let Err(error) = volume_marks::note_creation(&*api.runtime(), &volume.name).await
+        && let Err(error) = volume_marks::note_creation(&api.runtime(), &volume.name).await
     {
         tracing::warn!(volume = volume.name, error = chain(&error), "failed to record that a volume was created");
     }

@@ -58,7 +58,7 @@ pub(crate) async fn own(State(api): State<Arc<ApiContext>>, params: Params) -> R
 
 pub(super) async fn own_copies(api: &ApiContext, prefixes: &str) -> Result<Vec<FoundCopy>, Error> {
     let is_wanted = |name: &str| prefixes.split(',').any(|prefix| name.starts_with(prefix));
-    volume_marks::copies(&*api.runtime(), is_wanted).await.map_err(|error| runtime_error(&error))
+    volume_marks::copies(&api.runtime(), is_wanted).await.map_err(|error| runtime_error(&error))
 }
 
 fn before_template(name: &str) -> String {

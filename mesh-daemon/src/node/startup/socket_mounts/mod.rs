@@ -35,7 +35,7 @@ enum ExamineError {
 /// Keeps the mounts of a node's sockets working, and reports those that do not.
 #[derive(Clone)]
 pub(crate) struct SocketMounts {
-    runtime: Arc<dyn Runtime>,
+    runtime: Arc<Runtime>,
     /// The socket with full access, and the read-only one.
     sockets: Vec<PathBuf>,
     mounted: MountedSocket,
@@ -49,7 +49,7 @@ struct ContainerMount {
 }
 
 impl SocketMounts {
-    pub(crate) fn new(config: &Config, runtime: Arc<dyn Runtime>) -> Self {
+    pub(crate) fn new(config: &Config, runtime: Arc<Runtime>) -> Self {
         let sockets = std::iter::once(&config.listeners.socket).chain(&config.listeners.read_only.socket);
         Self { runtime, sockets: sockets.cloned().collect(), mounted: config.runtime.mounted_socket }
     }
