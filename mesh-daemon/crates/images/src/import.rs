@@ -5,13 +5,13 @@ use std::fs::{self, File};
 use std::io::{BufReader, Read};
 use std::path::{Component, Path, PathBuf};
 
+use mesh_archive::{Compression, TarReader, decompress};
 use oci_spec::image::{Descriptor, ImageIndex};
 use serde::Deserialize;
 use serde_json::json;
 use tar::EntryType;
 
 use super::ImageError;
-use super::archive::{Compression, TarReader, decompress};
 use super::content::{Content, DOCUMENT_BYTES};
 use super::digest::Digest;
 use super::manifest::{self, Document, malformed};

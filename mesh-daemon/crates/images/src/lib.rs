@@ -4,10 +4,8 @@
 //! configurations and layers. Each layer is unpacked once into its own directory, for overlayfs to stack. Never runs
 //! anything.
 //!
-//! The registry client and the tar reader are mesh's own, because oci-client and the `tar` crate buffer manifests, tokens and
-//! headers of any size.
+//! The registry client is mesh's own, because oci-client buffers manifests and tokens of any size.
 
-mod archive;
 mod blob_source;
 mod blob_store;
 mod content;
@@ -18,7 +16,6 @@ mod file_stream;
 #[cfg(test)]
 mod fuzz;
 mod import;
-mod layer_entry;
 mod layers;
 mod manifest;
 pub mod pull_policy;

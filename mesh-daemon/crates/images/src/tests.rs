@@ -1,69 +1,13 @@
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tar::EntryType;
 use tempfile::TempDir;
 
-use super::layer_entry::{Action, DeviceKind, LayerEntry, decide};
 use super::*;
-
-fn entry<'a>(kind: EntryType, path: &'a str, link: Option<&'a str>) -> LayerEntry<'a> {
-    LayerEntry { kind, path: Path::new(path), link: link.map(Path::new), device: None }
-}
-
-#[test]
-fn what_leads_out_of_a_layer_is_refused() {
-    let long = "a/".repeat(2048);
-    for (kind, path, link) in [
-        (EntryType::Regular, "../etc/passwd", None),
-        (EntryType::Regular, "a/../../etc/passwd", None),
-        (EntryType::Regular, "/../x", None),
-        (EntryType::Directory, "..", None),
-        (EntryType::Symlink, "a/..", Some("b")),
-        (EntryType::Regular, "", None),
-        (EntryType::Regular, "./", None),
-        (EntryType::Regular, "a\0b", None),
-        (EntryType::Regular, long.as_str(), None),
-        (EntryType::Link, "a", Some("../b")),
-        (EntryType::Link, "a", Some("/")),
-        (EntryType::Link, "a", None),
-        (EntryType::Symlink, "a", None),
-        (EntryType::Char, "a", None),
-        (EntryType::Regular, "a/.wh.", None),
-        (EntryType::Regular, "a/.wh...", None),
-        (EntryType::new(b'?'), "a", None),
-    ] {
-        assert!(decide(&entry(kind, path, link)).is_err(), "{kind:?} {path:?} {link:?}");
-    }
-}
-
-#[test]
-fn each_entry_becomes_what_it_is() {
-    let path = PathBuf::from;
-    for (kind, name, link, action) in [
-        (EntryType::Regular, "/a/./b", None, Action::File(path("a/b"))),
-        (EntryType::Directory, "./", None, Action::Directory(path(""))),
-        // A symbolic link may name anything: it is followed in the container only.
-        (EntryType::Symlink, "a", Some("../../etc"), Action::Symlink(path("a"), path("../../etc"))),
-        (EntryType::Link, "a", Some("/b/c"), Action::HardLink(path("a"), path("b/c"))),
-        (EntryType::Fifo, "a", None, Action::Fifo(path("a"))),
-        (EntryType::Regular, "a/.wh.b", None, Action::Whiteout(path("a/b"))),
-        (EntryType::Regular, "a/.wh..wh..opq", None, Action::Opaque(path("a"))),
-        (EntryType::Regular, ".wh..wh.plnk", None, Action::Skip),
-        (EntryType::XGlobalHeader, "pax", None, Action::Skip),
-    ] {
-        assert_eq!(decide(&entry(kind, name, link)), Ok(action), "{name}");
-    }
-    let device = |numbers| LayerEntry { device: Some(numbers), ..entry(EntryType::Char, "a", None) };
-    assert_eq!(decide(&device((1, 3))), Ok(Action::Device(path("a"), DeviceKind::Character, 1, 3)));
-    // To overlayfs this is a whiteout.
-    assert_eq!(decide(&device((0, 0))), Ok(Action::Skip));
-}
 
 #[test]
 fn a_digest_is_sha256_and_64_digits() {

@@ -8,6 +8,8 @@ use std::io::{self, BufReader, Read};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use mesh_archive::layer_entry::{Action, DeviceKind, LayerEntry, decide};
+use mesh_archive::{TarEntry, TarReader, decompress};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use nix::unistd::{chroot, mkfifo};
@@ -17,9 +19,7 @@ use rustix::fs::{
 use serde::{Deserialize, Serialize};
 
 use super::ImageError;
-use super::archive::{TarEntry, TarReader, decompress};
 use super::digest::Digest;
-use super::layer_entry::{Action, DeviceKind, LayerEntry, decide};
 
 /// How many entries a layer may have.
 const MAX_ENTRIES: u64 = 4_000_000;

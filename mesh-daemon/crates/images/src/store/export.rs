@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mesh_archive::{BLOCK_BYTES, padding};
 use serde_json::{Value, json};
 use tokio_util::io::ReaderStream;
 
 use super::ImageStore;
 use crate::FileStream;
-use crate::archive::{BLOCK_BYTES, padding};
 use crate::import::{DOCKER_MANIFEST, INDEX, NAME_ANNOTATION, TAG_ANNOTATION};
 use crate::{Digest, ImageError, blocking, familiar, manifest, references};
 

@@ -3,7 +3,6 @@
 //! The `tar` crate only decodes header blocks here. Its own reader buffers extension headers of any size, and splits PAX
 //! records at line feeds, which binary values such as file capabilities contain.
 
-mod compression;
 #[cfg(test)]
 mod tests;
 
@@ -15,10 +14,8 @@ use std::path::PathBuf;
 
 use tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};
 
-pub(super) use compression::{Compression, decompress};
-
 /// The unit of a tar archive.
-pub(super) const BLOCK_BYTES: u64 = 512;
+pub const BLOCK_BYTES: u64 = 512;
 /// An archive is refused if the extension headers or the sparse map of one entry are larger. Go's reader has the same limit.
 const MAX_EXTENSION_BYTES: u64 = 1 << 20;
 
@@ -27,17 +24,25 @@ type Records = BTreeMap<String, Vec<u8>>;
 
 /// The metadata of an entry, with its extension headers applied.
 #[derive(Debug)]
-pub(super) struct TarEntry {
-    pub(super) kind: EntryType,
-    pub(super) path: PathBuf,
-    pub(super) link: Option<PathBuf>,
+pub struct TarEntry {
+    /// The type of the entry.
+    pub kind: EntryType,
+    /// The path as the archive has it, which may lead anywhere.
+    pub path: PathBuf,
+    /// The target of a link.
+    pub link: Option<PathBuf>,
     /// The length of the content, including the holes of a sparse file.
-    pub(super) size: u64,
-    pub(super) uid: u64,
-    pub(super) gid: u64,
-    pub(super) mode: u32,
-    pub(super) mtime: u64,
-    pub(super) device: Option<(u32, u32)>,
+    pub size: u64,
+    /// The owner.
+    pub uid: u64,
+    /// The group.
+    pub gid: u64,
+    /// The permission bits.
+    pub mode: u32,
+    /// The time of the last change, in seconds since 1970.
+    pub mtime: u64,
+    /// The major and minor number of a device.
+    pub device: Option<(u32, u32)>,
     records: Records,
 }
 
@@ -71,13 +76,13 @@ impl TarEntry {
     }
 
     /// The names and values of the extended attributes.
-    pub(super) fn xattrs(&self) -> impl Iterator<Item = (&str, &[u8])> {
+    pub fn xattrs(&self) -> impl Iterator<Item = (&str, &[u8])> {
         self.records.iter().filter_map(|(key, value)| Some((key.strip_prefix("SCHILY.xattr.")?, value.as_slice())))
     }
 }
 
 /// Iterates over the entries of an archive. [`Read`] yields the content of the current one.
-pub(super) struct TarReader<R> {
+pub struct TarReader<R> {
     from: R,
     /// The unread content of the current entry.
     extents: VecDeque<Extent>,
@@ -91,16 +96,21 @@ struct Extent {
 }
 
 impl<R: Read> TarReader<R> {
-    pub(super) fn new(from: R) -> Self {
+    /// Reads an uncompressed archive.
+    pub fn new(from: R) -> Self {
         Self { from, extents: VecDeque::new(), padding: 0 }
     }
 
-    pub(super) fn into_inner(self) -> R {
+    /// Returns the source, with what has not been read of it.
+    pub fn into_inner(self) -> R {
         self.from
     }
 
     /// Advances to the next entry. None at the end of the archive.
-    pub(super) fn next_entry(&mut self) -> io::Result<Option<TarEntry>> {
+    ///
+    /// # Errors
+    /// The source fails, or the archive is truncated or malformed.
+    pub fn next_entry(&mut self) -> io::Result<Option<TarEntry>> {
         let (mut records, mut budget) = (Records::new(), MAX_EXTENSION_BYTES);
         while let Some(header) = self.next_header()? {
             let long_name = match header.entry_type() {
@@ -212,7 +222,7 @@ impl<R: Read> Read for TarReader<R> {
 }
 
 /// The number of zeros that fill the last block of a file.
-pub(super) fn padding(size: u64) -> u64 {
+pub fn padding(size: u64) -> u64 {
     size.wrapping_neg() % BLOCK_BYTES
 }
 

@@ -1,4 +1,4 @@
-//! Validates a layer's tar entry and decides how to extract it. Pure: `unpack` performs the action.
+//! Validates a layer's tar entry and decides how to extract it. Pure: the image store performs the action.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -17,7 +17,7 @@ const PATH_BYTES: usize = 4096;
 
 /// How to extract an entry.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub enum Action {
     /// Ignore the entry.
     Skip,
     /// A directory.
@@ -40,7 +40,7 @@ pub(super) enum Action {
 
 /// The type of a device node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum DeviceKind {
+pub enum DeviceKind {
     /// A character device.
     Character,
     /// A block device.
@@ -49,16 +49,23 @@ pub(super) enum DeviceKind {
 
 /// The relevant fields of a tar header.
 #[derive(Debug)]
-pub(super) struct LayerEntry<'a> {
-    pub(super) kind: EntryType,
-    pub(super) path: &'a Path,
-    pub(super) link: Option<&'a Path>,
-    pub(super) device: Option<(u32, u32)>,
+pub struct LayerEntry<'a> {
+    /// The type of the entry.
+    pub kind: EntryType,
+    /// The path as the archive has it.
+    pub path: &'a Path,
+    /// The target of a link.
+    pub link: Option<&'a Path>,
+    /// The major and minor number of a device.
+    pub device: Option<(u32, u32)>,
 }
 
-/// What to do with an entry, or why the layer is refused.
-pub(super) fn decide(entry: &LayerEntry<'_>) -> Result<Action, &'static str> {
-    // They carry names and sizes of other entries, or of the whole archive.
+/// Decides what to do with an entry.
+///
+/// # Errors
+/// The reason why the layer is refused.
+pub fn decide(entry: &LayerEntry<'_>) -> Result<Action, &'static str> {
+    // These headers carry names and sizes of other entries, or of the whole archive.
     if matches!(entry.kind, EntryType::XGlobalHeader | EntryType::XHeader | EntryType::GNULongName) {
         return Ok(Action::Skip);
     }
@@ -144,4 +151,62 @@ fn a_whiteout_hides_a_name_that_is_not_utf8() {
     let path = |bytes| Path::new(OsStr::from_bytes(bytes));
     let entry = LayerEntry { kind: EntryType::Regular, path: path(b"a/.wh.caf\xe9"), link: None, device: None };
     assert_eq!(decide(&entry), Ok(Action::Whiteout(path(b"a/caf\xe9").to_owned())));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry<'a>(kind: EntryType, path: &'a str, link: Option<&'a str>) -> LayerEntry<'a> {
+        LayerEntry { kind, path: Path::new(path), link: link.map(Path::new), device: None }
+    }
+
+    #[test]
+    fn what_leads_out_of_a_layer_is_refused() {
+        let long = "a/".repeat(2048);
+        for (kind, path, link) in [
+            (EntryType::Regular, "../etc/passwd", None),
+            (EntryType::Regular, "a/../../etc/passwd", None),
+            (EntryType::Regular, "/../x", None),
+            (EntryType::Directory, "..", None),
+            (EntryType::Symlink, "a/..", Some("b")),
+            (EntryType::Regular, "", None),
+            (EntryType::Regular, "./", None),
+            (EntryType::Regular, "a\0b", None),
+            (EntryType::Regular, long.as_str(), None),
+            (EntryType::Link, "a", Some("../b")),
+            (EntryType::Link, "a", Some("/")),
+            (EntryType::Link, "a", None),
+            (EntryType::Symlink, "a", None),
+            (EntryType::Char, "a", None),
+            (EntryType::Regular, "a/.wh.", None),
+            (EntryType::Regular, "a/.wh...", None),
+            (EntryType::new(b'?'), "a", None),
+        ] {
+            assert!(decide(&entry(kind, path, link)).is_err(), "{kind:?} {path:?} {link:?}");
+        }
+    }
+
+    #[test]
+    fn each_entry_becomes_what_it_is() {
+        let path = PathBuf::from;
+        for (kind, name, link, action) in [
+            (EntryType::Regular, "/a/./b", None, Action::File(path("a/b"))),
+            (EntryType::Directory, "./", None, Action::Directory(path(""))),
+            // A symbolic link may name anything: it is followed in the container only.
+            (EntryType::Symlink, "a", Some("../../etc"), Action::Symlink(path("a"), path("../../etc"))),
+            (EntryType::Link, "a", Some("/b/c"), Action::HardLink(path("a"), path("b/c"))),
+            (EntryType::Fifo, "a", None, Action::Fifo(path("a"))),
+            (EntryType::Regular, "a/.wh.b", None, Action::Whiteout(path("a/b"))),
+            (EntryType::Regular, "a/.wh..wh..opq", None, Action::Opaque(path("a"))),
+            (EntryType::Regular, ".wh..wh.plnk", None, Action::Skip),
+            (EntryType::XGlobalHeader, "pax", None, Action::Skip),
+        ] {
+            assert_eq!(decide(&entry(kind, name, link)), Ok(action), "{name}");
+        }
+        let device = |numbers| LayerEntry { device: Some(numbers), ..entry(EntryType::Char, "a", None) };
+        assert_eq!(decide(&device((1, 3))), Ok(Action::Device(path("a"), DeviceKind::Character, 1, 3)));
+        // To overlayfs this is a whiteout.
+        assert_eq!(decide(&device((0, 0))), Ok(Action::Skip));
+    }
 }

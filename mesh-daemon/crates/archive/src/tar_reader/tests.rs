@@ -1,6 +1,7 @@
 use std::path::Path;
 
 use super::*;
+use crate::decompress;
 
 fn header(kind: EntryType, size: u64) -> Header {
     let mut header = Header::new_gnu();

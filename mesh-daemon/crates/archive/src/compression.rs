@@ -7,15 +7,21 @@ const ZSTD_WINDOW_LOG: u32 = 27;
 
 /// The compression of an archive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Compression {
+pub enum Compression {
+    /// A plain tar archive.
     Uncompressed,
+    /// RFC 1952.
     Gzip,
+    /// RFC 8878.
     Zstd,
 }
 
 impl Compression {
     /// Inspects the first bytes without consuming them.
-    pub(crate) fn detect(archive: &mut impl BufRead) -> io::Result<Self> {
+    ///
+    /// # Errors
+    /// The source fails, or the compression is xz or bzip2.
+    pub fn detect(archive: &mut impl BufRead) -> io::Result<Self> {
         let unsupported = |name: &str| Err(io::Error::other(format!("{name} is not supported: use gzip or zstd")));
         match archive.fill_buf()? {
             [0x1f, 0x8b, ..] => Ok(Self::Gzip),
@@ -28,7 +34,7 @@ impl Compression {
     }
 
     /// The OCI media type of a layer with this compression.
-    pub(crate) fn media_type(self) -> &'static str {
+    pub fn media_type(self) -> &'static str {
         match self {
             Self::Uncompressed => "application/vnd.oci.image.layer.v1.tar",
             Self::Gzip => "application/vnd.oci.image.layer.v1.tar+gzip",
@@ -38,7 +44,10 @@ impl Compression {
 }
 
 /// Returns a reader of the uncompressed archive.
-pub(crate) fn decompress<'a>(mut archive: impl BufRead + 'a) -> io::Result<Box<dyn Read + 'a>> {
+///
+/// # Errors
+/// [`Compression::detect`] fails.
+pub fn decompress<'a>(mut archive: impl BufRead + 'a) -> io::Result<Box<dyn Read + 'a>> {
     Ok(match Compression::detect(&mut archive)? {
         Compression::Uncompressed => Box::new(archive),
         Compression::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(archive)),
