@@ -47,7 +47,7 @@ impl Compression {
 ///
 /// # Errors
 /// [`Compression::detect`] fails.
-pub fn decompress<'a>(mut archive: impl BufRead + 'a) -> io::Result<Box<dyn Read + 'a>> {
+pub fn decompress<'a>(mut archive: impl BufRead + Send + 'a) -> io::Result<Box<dyn Read + Send + 'a>> {
     Ok(match Compression::detect(&mut archive)? {
         Compression::Uncompressed => Box::new(archive),
         Compression::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(archive)),

@@ -1,34 +1,22 @@
 //! Imports images from an OCI image layout (a directory or tar file) or a `docker save` archive.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{BufReader, Read};
-use std::path::{Component, Path, PathBuf};
+use std::path::Path;
 
-use mesh_archive::{Compression, TarReader, decompress};
+use mesh_archive::{
+    ArchiveError, Compression, DOCKER_MANIFEST, INDEX, ImageArchive, MAX_FILES, NAME_ANNOTATION, SUBJECT_ANNOTATION,
+    TAG_ANNOTATION, TarReader, decompress, listed_images,
+};
 use oci_spec::image::{Descriptor, ImageIndex};
 use serde::Deserialize;
 use serde_json::json;
-use tar::EntryType;
 
 use super::ImageError;
 use super::content::{Content, DOCUMENT_BYTES};
 use super::digest::Digest;
 use super::manifest::{self, Document, malformed};
-
-pub(super) const INDEX: &str = "index.json";
-pub(super) const DOCKER_MANIFEST: &str = "manifest.json";
-/// The annotation with an image's full reference.
-pub(super) const NAME_ANNOTATION: &str = "io.containerd.image.name";
-/// The annotation with an image's tag or full reference.
-pub(super) const TAG_ANNOTATION: &str = "org.opencontainers.image.ref.name";
-/// The annotation of a signature or an attestation, which names the image that it is about.
-const SUBJECT_ANNOTATION: &str = "io.containerd.manifest.subject";
-/// An archive with more files and links is refused, because their names stay in memory.
-const MAX_FILES: u64 = 65_536;
-/// Files with longer paths are ignored. No archive format has them.
-const MAX_PATH_BYTES: usize = 255;
-const LEGACY_LINKS: usize = 8;
 
 /// An image in an archive, with its name if it has one.
 #[derive(Debug)]
@@ -51,20 +39,10 @@ struct Saved {
 pub(super) fn import(content: &Content, path: &Path) -> Result<Vec<ImportedImage>, ImageError> {
     let archive = if path.is_dir() { directory(content, path)? } else { tar_file(content, path)? };
     let of_index = archive.documents.get(INDEX).map(|index| layout(content, index));
-    let list = match (of_index, archive.documents.get(DOCKER_MANIFEST)) {
-        (Some(Ok(images)), _) if !images.is_empty() => return Ok(images),
-        // Docker writes both, and some versions an index that is empty or names what the archive lacks.
-        (_, Some(list)) => list,
-        (Some(of_index), None) => return of_index,
-        (None, None) => {
-            let why = format!("there is neither {INDEX} nor {DOCKER_MANIFEST} in it");
-            return Err(ImageError::NotAnImage { path: path.to_owned(), why });
-        }
-    };
-    let saved: Vec<Saved> = serde_json::from_slice(list).map_err(|source| malformed(DOCKER_MANIFEST, source))?;
-    saved.iter().try_fold(Vec::new(), |mut all, image| {
-        all.extend(docker(content, &archive, image, path)?);
-        Ok(all)
+    let of_docker = archive.documents.get(DOCKER_MANIFEST).map(|list| || docker_list(content, &archive, list, path));
+    listed_images(of_index, of_docker).unwrap_or_else(|| {
+        let why = format!("there is neither {INDEX} nor {DOCKER_MANIFEST} in it");
+        Err(ImageError::NotAnImage { path: path.to_owned(), why })
     })
 }
 
@@ -72,22 +50,7 @@ pub(super) fn import(content: &Content, path: &Path) -> Result<Vec<ImportedImage
 #[derive(Default)]
 struct Archive {
     documents: BTreeMap<String, Vec<u8>>,
-    files: HashMap<String, Digest>,
-    links: HashMap<String, String>,
-}
-
-impl Archive {
-    /// Resolves a path to its blob. Old Docker versions store shared layers as links.
-    fn find(&self, path: &str) -> Option<&Digest> {
-        let mut path = path;
-        for _ in 0..LEGACY_LINKS {
-            match self.links.get(path) {
-                Some(target) => path = target,
-                None => break,
-            }
-        }
-        self.files.get(path)
-    }
+    files: ImageArchive<Digest>,
 }
 
 fn directory(content: &Content, path: &Path) -> Result<Archive, ImageError> {
@@ -118,50 +81,24 @@ fn tar_file(content: &Content, path: &Path) -> Result<Archive, ImageError> {
         path: path.to_owned(),
         why: format!("invalid tar file: {error}"),
     };
+    let unreadable = |error| match error {
+        ArchiveError::Tar(source) => not_tar(source),
+        ArchiveError::TooManyFiles(found) => {
+            ImageError::Limit { what: "the number of files of an archive", found, limit: MAX_FILES }
+        }
+    };
     let mut archive = Archive::default();
     let mut reader = TarReader::new(decompress(BufReader::new(file)).map_err(not_tar)?);
-    while let Some(entry) = reader.next_entry().map_err(not_tar)? {
-        let found = (archive.files.len() + archive.links.len()) as u64;
-        if found > MAX_FILES {
-            return Err(ImageError::Limit { what: "the number of files of an archive", found, limit: MAX_FILES });
-        }
-        let Some(name) = plain_name(&entry.path) else { continue };
-        match entry.kind {
-            EntryType::Regular | EntryType::Continuous if name == INDEX || name == DOCKER_MANIFEST => {
-                archive.documents.insert(name, document(&mut reader, path)?);
-            }
-            EntryType::Regular | EntryType::Continuous => {
-                let expected = name.strip_prefix("blobs/sha256/").map(|hex| format!("sha256:{hex}").parse::<Digest>());
-                let digest = content.ingest(&mut reader, expected.transpose()?.as_ref())?;
-                archive.files.insert(name, digest);
-            }
-            EntryType::Symlink | EntryType::Link => {
-                let base = match entry.kind {
-                    EntryType::Symlink => Path::new(&name).parent().unwrap_or(Path::new("")).to_owned(),
-                    _ => PathBuf::new(),
-                };
-                if let Some(target) = entry.link.and_then(|target| plain_name(&base.join(target))) {
-                    archive.links.insert(name, target);
-                }
-            }
-            _ => {}
+    while let Some(name) = archive.files.next_file(&mut reader).map_err(unreadable)? {
+        if name == INDEX || name == DOCKER_MANIFEST {
+            archive.documents.insert(name, document(&mut reader, path)?);
+        } else {
+            let expected = name.strip_prefix("blobs/sha256/").map(|hex| format!("sha256:{hex}").parse::<Digest>());
+            let digest = content.ingest(&mut reader, expected.transpose()?.as_ref())?;
+            archive.files.insert(name, digest);
         }
     }
     Ok(archive)
-}
-
-/// Normalises a path for comparison. None if it escapes the root or is too long.
-fn plain_name(path: &Path) -> Option<String> {
-    let mut parts: Vec<&str> = Vec::new();
-    for part in path.components() {
-        match part {
-            Component::Normal(name) => parts.push(name.to_str()?),
-            Component::ParentDir => drop(parts.pop()?),
-            Component::CurDir | Component::RootDir => {}
-            Component::Prefix(_) => return None,
-        }
-    }
-    Some(parts.join("/")).filter(|name| name.len() <= MAX_PATH_BYTES)
 }
 
 fn document(reader: impl Read, path: &Path) -> Result<Vec<u8>, ImageError> {
@@ -197,11 +134,26 @@ fn name_of(entry: &Descriptor) -> Option<String> {
     [NAME_ANNOTATION, TAG_ANNOTATION].iter().find_map(|key| annotations.get(*key)).cloned()
 }
 
+/// The images in the list of `docker save`.
+fn docker_list(
+    content: &Content,
+    archive: &Archive,
+    list: &[u8],
+    path: &Path,
+) -> Result<Vec<ImportedImage>, ImageError> {
+    let saved: Vec<Saved> = serde_json::from_slice(list).map_err(|source| malformed(DOCKER_MANIFEST, source))?;
+    let mut images = Vec::new();
+    for image in &saved {
+        images.extend(docker(content, archive, image, path)?);
+    }
+    Ok(images)
+}
+
 /// Builds an OCI manifest for a `docker save` image, which has none.
 fn docker(content: &Content, archive: &Archive, saved: &Saved, path: &Path) -> Result<Vec<ImportedImage>, ImageError> {
     let find = |name: &str| {
         let why = || ImageError::NotAnImage { path: path.to_owned(), why: format!("\"{name}\" is missing") };
-        archive.find(name).cloned().ok_or_else(why)
+        archive.files.find(name).cloned().ok_or_else(why)
     };
     let described = |digest: &Digest, media: &str| {
         Ok(json!({ "mediaType": media, "digest": digest.to_string(), "size": content.size(digest)? }))

@@ -406,7 +406,7 @@ async fn variants_with_other_compression_are_one_image_whatever_their_media_type
         };
         manifest["layers"][0] = add(&zstd, &format!("application/vnd.docker.image.rootfs.{kind}"));
         let mut entry = add(manifest.to_string().as_bytes(), manifest::OCI_MANIFEST);
-        entry["annotations"] = json!({ import::NAME_ANNOTATION: format!("zstd:{kind}") });
+        entry["annotations"] = json!({ mesh_archive::NAME_ANNOTATION: format!("zstd:{kind}") });
         files.insert("index.json".to_owned(), json!({ "schemaVersion": 2, "manifests": [entry] }).to_string().into());
         let name = bed.import(&files).await.unwrap().remove(0);
         bed.store.unpack(&lease, &bed.store.find(&lease, &name).unwrap().unwrap()).await.unwrap();

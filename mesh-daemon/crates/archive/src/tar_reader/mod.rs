@@ -8,7 +8,8 @@ mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::OsString;
-use std::io::{self, Read};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::ops::Range;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::PathBuf;
 
@@ -199,6 +200,19 @@ impl<R: Read> TarReader<R> {
         }
         self.extents = extents;
         Ok(size)
+    }
+}
+
+impl<R: Seek> TarReader<R> {
+    /// Passes over the unread content of the current entry, and returns where the source has it. The source may end before that.
+    ///
+    /// # Errors
+    /// The source cannot seek.
+    pub fn skip_content(&mut self) -> io::Result<Range<u64>> {
+        let start = self.from.stream_position()?;
+        let end = start.saturating_add(self.extents.drain(..).map(|extent| extent.data).sum());
+        self.from.seek(SeekFrom::Start(end))?;
+        Ok(start..end)
     }
 }
 

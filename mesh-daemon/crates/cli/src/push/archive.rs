@@ -1,21 +1,23 @@
 //! Finds the images in the output of `docker save` or in an OCI layout, without reading their layers.
 
-use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, Read, Seek as _};
+use std::io::{self, BufReader, Read, Seek as _};
 use std::os::unix::fs::FileExt as _;
-use std::path::{Component, Path};
+use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use mesh_archive::{
+    DOCKER_MANIFEST, INDEX, ImageArchive, NAME_ANNOTATION, SUBJECT_ANNOTATION, TAG_ANNOTATION, TarReader,
+    listed_images, plain_name,
+};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 /// Manifests and configurations are read into memory.
 const MAX_DOCUMENT_BYTES: u64 = 4 << 20;
-/// Indexes and manifests that are followed in one archive, and links from one name.
+/// Indexes and manifests that are followed in one archive.
 const MAX_DOCUMENTS: usize = 256;
-const MAX_LINKS: usize = 8;
 
 /// An image for one architecture.
 pub(super) struct SavedImage {
@@ -56,12 +58,7 @@ impl Read for Member {
 
 /// Undoes gzip or zstd, by their magic numbers.
 pub(super) fn decompress(from: impl Read + Send + 'static) -> io::Result<Box<dyn Read + Send>> {
-    let mut from = BufReader::with_capacity(128 << 10, from);
-    Ok(match from.fill_buf()? {
-        [0x1f, 0x8b, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(from)),
-        [0x28, 0xb5, 0x2f, 0xfd, ..] => Box::new(zstd::Decoder::with_buffer(from)?),
-        _ => Box::new(from),
-    })
+    mesh_archive::decompress(BufReader::with_capacity(128 << 10, from))
 }
 
 /// Opens a file, or stdin for `-`. One that is compressed or no regular file is copied to a temporary file.
@@ -83,51 +80,34 @@ pub(super) fn open(path: &str) -> Result<Vec<SavedImage>> {
 
 pub(super) fn read(file: File) -> Result<Vec<SavedImage>> {
     let archive = Archive::index(Arc::new(file)).ok().context("it is no tar archive, or a truncated one")?;
-    let images = match ["index.json", "manifest.json"].map(|name| archive.files.contains_key(name)) {
-        // Docker writes both. Its own list has only what is complete in the archive, but at most one platform of an image.
-        [true, false] => archive.of_layout()?,
-        [true, true] => {
-            archive.of_layout().ok().filter(|images| !images.is_empty()).map_or_else(|| archive.of_docker(), Ok)?
-        }
-        [false, true] => archive.of_docker()?,
-        [false, false] => bail!("it has neither manifest.json nor index.json: make it with `docker save`"),
-    };
+    let has = |name| archive.files.find(name).is_some();
+    let of_index = has(INDEX).then(|| archive.of_layout());
+    let of_docker = has(DOCKER_MANIFEST).then_some(|| archive.of_docker());
+    let images = listed_images(of_index, of_docker)
+        .context("it has neither manifest.json nor index.json: make it with `docker save`")??;
     ensure!(!images.is_empty(), "it has no image");
     Ok(images)
 }
 
-#[derive(Default)]
 struct Archive {
-    files: BTreeMap<String, Member>,
-    links: BTreeMap<String, String>,
+    files: ImageArchive<Member>,
 }
 
 impl Archive {
-    fn index(file: Arc<File>) -> io::Result<Self> {
-        let (mut archive, length) = (Self::default(), file.metadata()?.len());
-        for entry in tar::Archive::new(&*file).entries_with_seek()? {
-            let entry = entry?;
-            let (path, start) = (entry.path()?, entry.raw_file_position());
-            if start.saturating_add(entry.size()) > length {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-            if let Some(target) = entry.link_name()? {
-                let base = path.parent().filter(|_| entry.header().entry_type().is_symlink());
-                archive.links.insert(plain(&path), plain(&base.unwrap_or(Path::new("")).join(target)));
-            } else {
-                archive.files.insert(
-                    plain(&path),
-                    Member { archive: Arc::clone(&file), range: start..start.saturating_add(entry.size()) },
-                );
-            }
+    fn index(file: Arc<File>) -> Result<Self> {
+        let length = file.metadata()?.len();
+        let (mut files, mut reader) = (ImageArchive::default(), TarReader::new(&*file));
+        while let Some(name) = files.next_file(&mut reader)? {
+            let range = reader.skip_content()?;
+            ensure!(range.end <= length, "the archive is truncated");
+            files.insert(name, Member { archive: Arc::clone(&file), range });
         }
-        Ok(archive)
+        Ok(Self { files })
     }
 
     fn find(&self, path: &str) -> Result<&Member> {
-        let path = plain(Path::new(path));
-        let target = std::iter::successors(Some(&path), |path| self.links.get(*path)).take(MAX_LINKS).last();
-        target.and_then(|target| self.files.get(target)).with_context(|| format!("it lacks {path}"))
+        let name = plain_name(Path::new(path)).unwrap_or_else(|| path.to_owned());
+        self.files.find(&name).with_context(|| format!("it lacks {name}"))
     }
 
     /// A document and its digest.
@@ -167,7 +147,7 @@ impl Archive {
                 &texts(&saved["Layers"]),
             )
         };
-        items(&self.json("manifest.json")?.0).iter().map(image).collect()
+        items(&self.json(DOCKER_MANIFEST)?.0).iter().map(image).collect()
     }
 
     /// Skips signatures, attestations, and the platforms of an index that the archive leaves out.
@@ -175,7 +155,7 @@ impl Archive {
         let blob = |descriptor: &Value| {
             format!("blobs/{}", descriptor["digest"].as_str().unwrap_or_default().replace(':', "/"))
         };
-        let (mut left, mut images) = (vec![("index.json".to_owned(), None)], Vec::new());
+        let (mut left, mut images) = (vec![(INDEX.to_owned(), None)], Vec::new());
         for _ in 0..MAX_DOCUMENTS {
             let Some((path, name)) = left.pop() else { return Ok(images) };
             let document = self.json(&path)?.0;
@@ -186,10 +166,9 @@ impl Archive {
             for entry in items(&document["manifests"]) {
                 let annotation = |key: &str| entry["annotations"][key].as_str();
                 // The standard annotation may be a tag alone.
-                let standard = annotation("org.opencontainers.image.ref.name").filter(|name| name.contains([':', '/']));
-                let own = annotation("io.containerd.image.name").or(standard).map(str::to_owned);
-                let is_image =
-                    entry["platform"]["os"] != "unknown" && annotation("io.containerd.manifest.subject").is_none();
+                let standard = annotation(TAG_ANNOTATION).filter(|name| name.contains([':', '/']));
+                let own = annotation(NAME_ANNOTATION).or(standard).map(str::to_owned);
+                let is_image = entry["platform"]["os"] != "unknown" && annotation(SUBJECT_ANNOTATION).is_none();
                 if is_image && self.find(&blob(entry)).is_ok() {
                     left.push((blob(entry), own.or_else(|| name.clone())));
                 }
@@ -205,19 +184,6 @@ fn items(list: &Value) -> &[Value] {
 
 fn texts(list: &Value) -> Vec<String> {
     items(list).iter().filter_map(Value::as_str).map(str::to_owned).collect()
-}
-
-/// A path without `.` and `..`.
-fn plain(path: &Path) -> String {
-    let mut parts = Vec::new();
-    for part in path.components() {
-        match part {
-            Component::Normal(name) => parts.push(name.to_string_lossy()),
-            Component::ParentDir => drop(parts.pop()),
-            Component::CurDir | Component::RootDir | Component::Prefix(_) => {}
-        }
-    }
-    parts.join("/")
 }
 
 #[test]

@@ -8,13 +8,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use mesh_archive::{BLOCK_BYTES, padding};
+use mesh_archive::{BLOCK_BYTES, DOCKER_MANIFEST, INDEX, NAME_ANNOTATION, TAG_ANNOTATION, padding};
 use serde_json::{Value, json};
 use tokio_util::io::ReaderStream;
 
 use super::ImageStore;
 use crate::FileStream;
-use crate::import::{DOCKER_MANIFEST, INDEX, NAME_ANNOTATION, TAG_ANNOTATION};
 use crate::{Digest, ImageError, blocking, familiar, manifest, references};
 
 const CHUNK_BYTES: usize = 128 << 10;
