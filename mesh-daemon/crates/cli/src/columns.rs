@@ -5,13 +5,10 @@ use std::io::Write;
 use anyhow::Result;
 use serde::Serialize;
 
-use super::table::{self, Output, escaped};
+use super::table::{self, GAP, Output, Table, escaped};
 
-/// Minimum column width.
+/// Minimum column width, with the gap.
 const MIN_WIDTH: usize = 10;
-
-/// Spaces between columns.
-const GAP: usize = 3;
 
 /// A table with a header row.
 pub(super) struct Listing {
@@ -24,7 +21,7 @@ impl Listing {
     }
 
     pub(super) fn push<const N: usize>(&mut self, cells: [String; N]) {
-        self.lines.push(cells.iter().map(|cell| escaped(cell, &[])).collect());
+        self.lines.push(cells.into());
     }
 
     /// Prints the table.
@@ -33,21 +30,9 @@ impl Listing {
     }
 
     fn write(&self, out: &mut impl Write) -> Result<()> {
-        let columns = self.lines.first().map_or(0, Vec::len);
-        let width = |column: usize| {
-            let longest = self.lines.iter().filter_map(|line| line.get(column)).map(|cell| cell.chars().count()).max();
-            (longest.unwrap_or(0) + GAP).max(MIN_WIDTH)
-        };
-        let widths: Vec<_> = (0..columns).map(width).collect();
-        for line in &self.lines {
-            for (column, cell) in line.iter().enumerate() {
-                // The last column is not padded.
-                let width = if column + 1 == columns { 0 } else { widths[column] };
-                write!(out, "{cell:<width$}")?;
-            }
-            writeln!(out)?;
-        }
-        Ok(())
+        let mut table = Table::with_min_width(out, MIN_WIDTH - GAP);
+        self.lines.iter().try_for_each(|line| table.push_cells(line))?;
+        Ok(table.finish()?)
     }
 }
 
@@ -135,7 +120,9 @@ mod tests {
     fn a_cell_cannot_steer_the_terminal_or_forge_a_row() {
         let mut listing = Listing::new(["A"]);
         listing.push(["\x1b[2J\r\n\u{9b}é".into()]);
-        assert_eq!(listing.lines[1], [r"\u{1b}[2J\r\n\u{9b}é"]);
+        let mut text = Vec::new();
+        listing.write(&mut text).unwrap();
+        assert_eq!(Vec::from_iter(str::from_utf8(&text).unwrap().lines()), ["A", r"\u{1b}[2J\r\n\u{9b}é"]);
     }
 
     #[test]

@@ -6,6 +6,9 @@ use anyhow::Result;
 use serde_json::{Map, Value};
 use tabwriter::TabWriter;
 
+/// Spaces between columns, as in the docker CLI.
+pub(crate) const GAP: usize = 3;
+
 /// Output format: aligned columns or text for people, or JSON.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 #[expect(missing_docs, reason = "clap would print the comments in every help text")]
@@ -34,30 +37,31 @@ pub struct Table<W> {
 impl<W: Write> Table<W> {
     /// An empty table.
     pub fn new(out: W) -> Self {
-        // Three spaces between columns, as in the docker CLI.
-        Self { writer: TabWriter::new(out).minwidth(0).padding(3), has_header: false }
+        Self::with_min_width(out, 0)
+    }
+
+    /// An empty table whose columns have at least this width, without their gap.
+    pub(crate) fn with_min_width(out: W, width: usize) -> Self {
+        Self { writer: TabWriter::new(out).minwidth(width).padding(GAP), has_header: false }
     }
 
     /// Adds a row. The first one names the columns.
     pub fn push(&mut self, row: &Row) -> io::Result<()> {
         if !std::mem::replace(&mut self.has_header, true) {
-            let header: Vec<_> = row.keys().map(|name| name.to_uppercase().replace('_', " ")).collect();
-            writeln!(self.writer, "{}", header.join("\t"))?;
+            self.push_cells(row.keys().map(|name| name.to_uppercase().replace('_', " ")))?;
         }
-        let cells: Vec<_> = row.values().map(cell).collect();
+        self.push_cells(row.values().map(|value| value.as_str().map_or_else(|| value.to_string(), str::to_owned)))
+    }
+
+    /// Adds a line of cells that have no names, or a header.
+    pub fn push_cells(&mut self, cells: impl IntoIterator<Item = impl AsRef<str>>) -> io::Result<()> {
+        let cells: Vec<_> = cells.into_iter().map(|cell| escaped(cell.as_ref(), &[])).collect();
         writeln!(self.writer, "{}", cells.join("\t"))
     }
 
     /// Aligns and writes the rows.
     pub fn finish(mut self) -> io::Result<()> {
         self.writer.flush()
-    }
-}
-
-fn cell(value: &Value) -> String {
-    match value {
-        Value::String(text) => escaped(text, &[]),
-        other => escaped(&other.to_string(), &[]),
     }
 }
 

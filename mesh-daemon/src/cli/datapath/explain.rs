@@ -6,10 +6,9 @@ use std::net::SocketAddr;
 use anyhow::Result;
 use mesh_common::header::proto;
 use serde_json::json;
-use tabwriter::TabWriter;
 
 use super::super::names::Names;
-use super::super::table::{self, Output};
+use super::super::table::{self, Output, Table};
 use super::{interface_name, interface_number};
 use crate::datapath::Pins;
 use crate::datapath::observability::event_reader::verdict_name;
@@ -72,13 +71,12 @@ pub(super) fn run(args: Args, pins: &Pins, names: Option<Names>) -> Result<()> {
             Ok(())
         }
         Output::Table => {
-            let mut columns = TabWriter::new(out).minwidth(0).padding(3);
+            let mut columns = Table::new(out);
             for line in &answer.lines {
                 let text = names.as_ref().map_or_else(|| line.text.clone(), |names| names.annotate(&line.text));
-                writeln!(columns, "{}\t{text}", heading(line.about))?;
+                columns.push_cells([heading(line.about), &text])?;
             }
-            columns.flush()?;
-            Ok(())
+            Ok(columns.finish()?)
         }
     })
 }

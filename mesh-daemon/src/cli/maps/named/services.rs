@@ -1,14 +1,13 @@
 //! `SERVICES` and `SLOTS` for a person: each frontend with its backends and their shares of new flows.
 
 use std::collections::BTreeMap;
-use std::io::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Result;
 use mesh_common::service::{Service, ServiceKey, Slot, backend_flag, service_flag};
-use tabwriter::TabWriter;
 
 use super::{Named, flag_names, flags, rule};
+use crate::cli::table::Table;
 use crate::datapath::observability::dissect::{ip, protocol};
 
 /// Frontends of one service that lead to the same backends stand together. Returns the number of elements.
@@ -20,19 +19,19 @@ pub(super) fn write_frontends(named: &Named, out: &mut Vec<u8>) -> Result<usize>
         let group = (name, place, u16::from_be_bytes(key.port), key.proto, !key.addr.is_v4());
         groups.entry(group).or_insert_with(|| (Vec::new(), (key, service))).0.push((key, service));
     }
-    let (mut table, mut last) = (TabWriter::new(out).minwidth(0).padding(3), None);
-    writeln!(table, "SERVICE\tFRONTEND\tBACKEND\tTASK\tNODE\tSHARE")?;
+    let (mut table, mut last) = (Table::new(out), None);
+    table.push_cells(["SERVICE", "FRONTEND", "BACKEND", "TASK", "NODE", "SHARE"])?;
     for ((name, ..), (frontends, (key, service))) in &groups {
         let frontends: Vec<_> = frontends.iter().map(|(key, service)| frontend(named, key, service)).collect();
         let backends = backends(named, key, service);
         for line in 0..frontends.len().max(backends.len()) {
             let name = if last.replace(name) == Some(name) { "" } else { name };
-            let (frontend, backend) =
-                (frontends.get(line).map_or("", String::as_str), backends.get(line).map_or("\t\t\t", String::as_str));
-            writeln!(table, "{name}\t{frontend}\t{backend}")?;
+            let frontend = frontends.get(line).map_or("", String::as_str);
+            let [backend, task, node, share] = backends.get(line).cloned().unwrap_or_default();
+            table.push_cells([name, frontend, &backend, &task, &node, &share])?;
         }
     }
-    table.flush()?;
+    table.finish()?;
     Ok(named.tables.services.len())
 }
 
@@ -57,7 +56,7 @@ fn frontend(named: &Named, key: &ServiceKey, service: &Service) -> String {
 }
 
 /// Four cells for each backend that has a slot, or drains.
-fn backends(named: &Named, key: &ServiceKey, service: &Service) -> Vec<String> {
+fn backends(named: &Named, key: &ServiceKey, service: &Service) -> Vec<[String; 4]> {
     let range = service.ingress_slots();
     let slots = named.tables.slots.get(&range.at).filter(|_| range.len != 0).map_or(&[][..], Vec::as_slice);
     let line = |(number, share): (u32, usize)| {
@@ -67,16 +66,17 @@ fn backends(named: &Named, key: &ServiceKey, service: &Service) -> Vec<String> {
         let port = u16::from_be_bytes(service.port_for(key.port));
         let at = if port == 0 { address.to_string() } else { SocketAddr::new(address, port).to_string() };
         let (task, percent) = (named.task(backend.mac), (100 * share + slots.len() / 2) / slots.len());
-        let text = format!(
-            "{at}\t{task}\t{}\t{percent} %{}",
-            named.node(backend.node),
-            if is_draining { ", draining" } else { "" }
-        );
-        (share != 0 || is_draining).then_some(((task.len(), task), text))
+        let share_text = format!("{percent} %{}", if is_draining { ", draining" } else { "" });
+        let cells = [at, task.clone(), named.node(backend.node), share_text];
+        (share != 0 || is_draining).then_some(((task.len(), task), cells))
     };
     let mut lines: Vec<_> = shares(slots).into_iter().filter_map(line).collect();
     lines.sort();
-    if lines.is_empty() { vec!["none\t\t\t".to_owned()] } else { lines.into_iter().map(|(_, text)| text).collect() }
+    if lines.is_empty() {
+        vec![["none", "", "", ""].map(str::to_owned)]
+    } else {
+        lines.into_iter().map(|(_, cells)| cells).collect()
+    }
 }
 
 /// The slots of each backend; 0 for one that is only a previous one.
@@ -93,15 +93,20 @@ pub(super) fn write_slots(named: &Named, out: &mut Vec<u8>) -> Result<usize> {
     let ranges = named.tables.services.values().flat_map(of_service).filter(|(range, _)| range.len != 0);
     let ranges: std::collections::BTreeSet<_> =
         ranges.map(|(range, id)| (named.counted_as(id.into()), range.at)).collect();
-    let mut table = TabWriter::new(out).minwidth(0).padding(3);
-    writeln!(table, "SERVICE\tFIRST\tSLOTS\tBACKENDS")?;
+    let mut table = Table::new(out);
+    table.push_cells(["SERVICE", "FIRST", "SLOTS", "BACKENDS"])?;
     for (name, at) in ranges {
         let slots = named.tables.slots.get(&at).map_or(&[][..], Vec::as_slice);
         let share = |(number, share)| Some(format!("{} {share}", named.task(named.tables.backends.get(&number)?.mac)));
         let mut shares: Vec<_> = shares(slots).into_iter().filter_map(share).collect();
         shares.sort();
-        writeln!(table, "{}\t{at}\t{}\t{}", name.as_deref().unwrap_or("-"), slots.len(), shares.join(", "))?;
+        table.push_cells([
+            name.as_deref().unwrap_or("-"),
+            &at.to_string(),
+            &slots.len().to_string(),
+            &shares.join(", "),
+        ])?;
     }
-    table.flush()?;
+    table.finish()?;
     Ok(named.tables.slots.values().map(Vec::len).sum())
 }
