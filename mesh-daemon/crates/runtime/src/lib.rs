@@ -1,7 +1,7 @@
 //! Container runtimes.
 //!
 //! The daemon holds one [`Runtime`], which publishes the events of a [`RuntimeDriver`]. There are three drivers: [`oci`] drives an OCI
-//! runtime's command line, [`docker`] delegates to a Docker Engine, and [`fake`] simulates. Containers outlive the daemon, which finds
+//! runtime's command line, [`docker`] delegates to a Docker Engine, and `fake` simulates for tests. Containers outlive the daemon, which finds
 //! them again with [`Containers::list`]. This crate knows nothing of services, networks or the cluster: callers pass fully resolved containers.
 //!
 //! # Adding a runtime
@@ -20,6 +20,7 @@ pub mod docker;
 mod driver;
 mod error;
 mod events;
+#[cfg(any(test, feature = "fake"))]
 pub mod fake;
 mod health;
 mod lock_guard;
