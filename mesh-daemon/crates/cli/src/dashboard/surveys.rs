@@ -24,19 +24,19 @@ const MAX_AGE: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
 pub(super) struct Surveys {
-    doctor: Survey<Vec<Finding>>,
-    load: Survey<Vec<NodeUsage>>,
-    sizes: Survey<Vec<NodeVolumes>>,
+    doctor: RepeatedQuery<Vec<Finding>>,
+    load: RepeatedQuery<Vec<NodeUsage>>,
+    sizes: RepeatedQuery<Vec<NodeVolumes>>,
 }
 
 #[derive(Default)]
-struct Survey<T> {
+struct RepeatedQuery<T> {
     question: Option<JoinHandle<(Result<T>, Instant)>>,
     last: Option<(Result<T>, Instant)>,
     before: Option<(Result<T>, Instant)>,
 }
 
-impl<T: serde::de::DeserializeOwned + Send + 'static> Survey<T> {
+impl<T: serde::de::DeserializeOwned + Send + 'static> RepeatedQuery<T> {
     fn refresh(&mut self, client: &Arc<Client>, path: &'static str, interval: Duration) {
         if let Some(answer) = self.question.take_if(|it| it.is_finished()).and_then(|it| it.join().ok()) {
             self.before = self.last.replace(answer);
