@@ -16,9 +16,9 @@ use crate::file_stream::FileStream;
 /// Chunks that wait between the network and the disk.
 const CHUNK_QUEUE: usize = 8;
 
-/// Has blobs by their digests.
+/// A source of blobs, by their digests.
 pub trait BlobSource: Send + Sync {
-    /// Streams one. The caller verifies it.
+    /// Streams a blob. The caller verifies it.
     fn open<'a>(&'a self, digest: &'a Digest) -> BoxFuture<'a, io::Result<FileStream>>;
 }
 
@@ -28,7 +28,7 @@ pub struct Layout {
     pub manifest: Digest,
     /// The digest of the configuration.
     pub config: Digest,
-    /// Their content.
+    /// The digest and content of each document.
     pub documents: Vec<(Digest, Vec<u8>)>,
     /// The digest and size of each layer, lowest first.
     pub layers: Vec<(Digest, u64)>,

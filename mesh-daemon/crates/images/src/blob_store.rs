@@ -52,17 +52,17 @@ impl BlobStore {
         Ok(Arc::clone(content.insert(opened)))
     }
 
-    /// Whether it has ever had a blob.
+    /// Whether the store has ever had a blob.
     pub fn exists(&self) -> bool {
         self.root.exists()
     }
 
-    /// Whether it has the blob.
+    /// Whether the store has the blob.
     pub fn has(&self, digest: &Digest) -> bool {
         self.content().is_ok_and(|content| content.has(digest))
     }
 
-    /// The same, for a push that relies on the answer: [`Self::retain`] then counts the blob as new.
+    /// Whether the store has the blob, for a push that relies on the answer: [`Self::retain`] then counts the blob as new.
     #[expect(clippy::disallowed_methods, reason = "it is compared with the times of files")]
     pub fn keep(&self, digest: &Digest) -> bool {
         let file = self.content().ok().and_then(|content| File::open(content.path(digest)).ok());
@@ -72,7 +72,7 @@ impl BlobStore {
     /// Stores a blob that a client sends, compressed with zstd.
     ///
     /// # Errors
-    /// It has another digest or is too large, the stream fails, or the disk is full.
+    /// The blob has another digest or is too large, the stream fails, or the disk is full.
     pub async fn receive(&self, digest: Digest, chunks: FileStream) -> Result<(), ImageError> {
         let content = self.content()?;
         let store = move |reader: &mut dyn io::Read| {
@@ -84,10 +84,10 @@ impl BlobStore {
         blob_source::read_blocking(chunks, store).await
     }
 
-    /// Gets a blob from another manager, unless it has it.
+    /// Gets a blob from another manager, unless the store has it.
     ///
     /// # Errors
-    /// As [`Self::receive`].
+    /// The blob has another digest or is too large, the source fails, or the disk is full.
     pub async fn fetch(&self, source: &dyn BlobSource, digest: &Digest) -> Result<(), ImageError> {
         let _guard = self.fetching.lock(digest.hex()).await;
         if self.keep(digest) {
@@ -100,7 +100,7 @@ impl BlobStore {
     /// Streams a blob. If it turns out to be damaged, the stream fails and the blob is removed, so that it is replaced.
     ///
     /// # Errors
-    /// It does not exist.
+    /// The blob does not exist.
     pub fn read(&self, digest: &Digest) -> io::Result<FileStream> {
         let path = self.content().map_err(io::Error::other)?.path(digest);
         let reader = VerifyingReader { file: File::open(&path)?, path, digest: digest.clone(), hash: Sha256::new() };
@@ -122,7 +122,7 @@ impl BlobStore {
     /// Removes the blobs that are neither `needed` nor newer than `min_age`.
     ///
     /// # Errors
-    /// One cannot be removed.
+    /// A blob cannot be removed.
     pub fn retain(&self, needed: &BTreeSet<Digest>, min_age: Duration) -> Result<(), ImageError> {
         if !self.exists() {
             return Ok(());
@@ -176,7 +176,8 @@ fn assemble(content: &Content, configs: &[Digest]) -> Result<ImageParts, ImageEr
         }
         let config: ConfigFile = serde_json::from_slice(&bytes).map_err(|source| malformed(&what, source))?;
         manifest::check_layer_count(config.rootfs.diff_ids.len())?;
-        let layers = config.rootfs.diff_ids.iter().map(|it| describe(it, "application/vnd.oci.image.layer.v1.tar"));
+        let layers =
+            config.rootfs.diff_ids.iter().map(|diff_id| describe(diff_id, "application/vnd.oci.image.layer.v1.tar"));
         let layers = layers.collect::<Result<Vec<_>, _>>()?;
         let config = describe(digest, "application/vnd.oci.image.config.v1+json")?;
         let manifest =

@@ -29,12 +29,14 @@ fn image_manifest() {
             let document = document.replacen("CONFIG", &Digest::of(config.as_bytes()).to_string(), 1);
             match Document::parse("document", document.as_bytes()) {
                 Ok(Document::Index(index)) => {
-                    let chosen = manifest::Search::default().next("image", &index).ok().map(|it| it.to_string());
+                    let chosen =
+                        manifest::Search::default().next("image", &index).ok().map(|digest| digest.to_string());
                     let fits = |of: &oci_spec::image::Platform| {
                         [ARCHITECTURE, "386"].contains(&&*of.architecture().to_string())
                     };
-                    let mut entries = index.manifests().iter().filter(|it| it.platform().as_ref().is_none_or(fits));
-                    assert!(chosen.is_none_or(|chosen| entries.any(|it| it.digest().to_string() == chosen)));
+                    let mut entries =
+                        index.manifests().iter().filter(|entry| entry.platform().as_ref().is_none_or(fits));
+                    assert!(chosen.is_none_or(|chosen| entries.any(|entry| entry.digest().to_string() == chosen)));
                 }
                 Ok(Document::Manifest(_)) => check_image(&Content::open(root.path()).unwrap(), &document, config),
                 Err(_) => {}

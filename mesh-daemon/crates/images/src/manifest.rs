@@ -173,7 +173,7 @@ impl Search {
         let rank = |entry: &Descriptor| match entry.platform() {
             // A higher variant needs a newer processor.
             Some(of) if of.os().to_string() == "linux" => {
-                let architecture = RUNNABLE.iter().position(|it| *it == of.architecture().to_string())?;
+                let architecture = RUNNABLE.iter().position(|runnable| *runnable == of.architecture().to_string())?;
                 Some((architecture, of.variant().clone()))
             }
             // An index, or the only entry, may omit its platform.

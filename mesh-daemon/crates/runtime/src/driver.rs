@@ -25,7 +25,7 @@ pub trait Features: Send + Sync {
     /// Describes the runtime.
     fn description(&self) -> Description;
 
-    /// Why it can run no container now.
+    /// Why the runtime can run no container now.
     fn failure(&self) -> Option<String> {
         None
     }
@@ -154,7 +154,7 @@ pub trait ContainerAccess: Features {
         unsupported(self, "attaching to containers")
     }
 
-    /// As [`ContainerAccess::attach`], but an exited container is attached from its [relaunch](Containers::relaunch) on.
+    /// Attaches to a container's stdio. An exited container is attached from its [relaunch](Containers::relaunch) on.
     fn attach_ahead<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Attached> {
         self.attach(id)
     }
@@ -262,15 +262,17 @@ pub trait LocalVolumes: Containers {
     fn volume_users(&self) -> RuntimeFuture<'_, BTreeMap<String, Vec<String>>> {
         Box::pin(async move {
             let (volumes, containers) = (self.volumes().await?, self.list().await?);
-            let running = Vec::from_iter(containers.iter().filter(|it| matches!(it.state, State::Running { .. })));
+            let running =
+                Vec::from_iter(containers.iter().filter(|status| matches!(status.state, State::Running { .. })));
             let users = |volume: &Volume| {
-                running.iter().filter(|it| volume.containers.contains(&it.id)).map(|it| it.name.clone()).collect()
+                let mounting = running.iter().filter(|status| volume.containers.contains(&status.id));
+                mounting.map(|status| status.name.clone()).collect()
             };
             Ok(volumes.iter().map(|volume| (volume.name.clone(), users(volume))).collect())
         })
     }
 
-    /// As [`LocalVolumes::volumes`], with sizes and last users. Takes a bounded time, after which sizes are partial.
+    /// Lists the local volumes with their sizes and last users. Takes a bounded time, after which sizes are partial.
     fn volume_usage(&self) -> RuntimeFuture<'_, Vec<VolumeUsage>> {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }

@@ -56,7 +56,7 @@ impl FromStr for Mirror {
 pub(super) struct Endpoint {
     /// The API root, which ends in `/v2/`.
     pub(super) url: Url,
-    /// The same root over plain HTTP, if the endpoint may fall back to it.
+    /// The API root over plain HTTP, if the endpoint may fall back to it.
     pub(super) fallback: Option<Url>,
     /// Whether any server certificate is accepted.
     pub(super) is_insecure: bool,

@@ -12,7 +12,10 @@ pub(super) fn from_environment() -> Proxy {
 
 fn select(url: &Url, environment: impl Fn(&str) -> Option<String>) -> Option<String> {
     let variable = |name: &str| {
-        [name.to_uppercase(), name.to_owned()].iter().filter_map(|name| environment(name)).find(|it| !it.is_empty())
+        [name.to_uppercase(), name.to_owned()]
+            .iter()
+            .filter_map(|name| environment(name))
+            .find(|value| !value.is_empty())
     };
     let (host, port) = (url.host_str()?.trim_matches(['[', ']']), url.port_or_known_default()?);
     let is_loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());

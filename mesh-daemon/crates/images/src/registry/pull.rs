@@ -105,7 +105,7 @@ pub(super) async fn describe(session: &Session, reference: &Reference) -> Result
 pub(super) async fn resolve(session: &Session, reference: &Reference) -> Result<Digest, ImageError> {
     match announced(session, reference).await? {
         Some(digest) => Ok(digest),
-        None => Ok(fetch_manifest(session, reference).await?.0),
+        None => fetch_manifest(session, reference).await.map(|(digest, ..)| digest),
     }
 }
 

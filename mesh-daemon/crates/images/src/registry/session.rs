@@ -163,7 +163,8 @@ fn retry_after(response: &Response) -> Option<Duration> {
 
 /// The repository in the address of a manifest or a blob.
 fn repository_of(url: &Url) -> Option<String> {
-    let (path, _) = url.path().split_once("/v2/")?.1.rsplit_once('/')?;
+    let (_, below_root) = url.path().split_once("/v2/")?;
+    let (path, _) = below_root.rsplit_once('/')?;
     path.strip_suffix("/manifests").or_else(|| path.strip_suffix("/blobs")).map(str::to_owned)
 }
 

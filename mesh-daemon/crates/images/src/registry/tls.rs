@@ -133,7 +133,7 @@ struct RegistryVerifier {
 struct Trust {
     /// The certificates of the `*.crt` files.
     listed: Vec<CertificateDer<'static>>,
-    /// The same as trust anchors.
+    /// The listed certificates as trust anchors.
     roots: RootCertStore,
     system: &'static RootCertStore,
     /// Where the `*.crt` files belong.

@@ -256,7 +256,7 @@ impl ImageStore {
         }
         let mut references = self.references();
         let unknown = || ImageError::Unknown { reference: reference.to_owned() };
-        let named = references.find(&from).ok_or_else(unknown)?.1.clone();
+        let named = references.find(&from).map(|(_, named)| named.clone()).ok_or_else(unknown)?;
         references.put(to.whole(), Named::new(named.manifest, named.index, Origin::Local, (self.0.clock)()))
     }
 
@@ -268,7 +268,7 @@ impl ImageStore {
     pub async fn adopt(&self, reference: &str, name: &str, pulled: Option<Digest>) -> Result<(), ImageError> {
         let (lease, unknown) = (self.lease().await, || ImageError::Unknown { reference: reference.to_owned() });
         let from = references::parse(reference)?;
-        let named = self.references().find(&from).ok_or_else(unknown)?.1.clone();
+        let named = self.references().find(&from).map(|(_, named)| named.clone()).ok_or_else(unknown)?;
         self.unpack(&lease, &self.by_manifest(&lease, &named.manifest)?).await?;
         // A service may name its image by the id.
         if name.starts_with("sha256:") {

@@ -43,8 +43,10 @@ impl ImageStore {
         if hex.len() < SHORT_ID_LEN || !hex.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return None;
         }
-        let all: Vec<_> = self.references().iter().map(|(name, it)| (name.to_owned(), it.manifest.clone())).collect();
-        let has_id = |digest: &_| manifest::read(&self.0.content, digest).is_ok_and(|it| it.id.hex().starts_with(hex));
+        let all: Vec<_> =
+            self.references().iter().map(|(name, named)| (name.to_owned(), named.manifest.clone())).collect();
+        let has_id =
+            |digest: &_| manifest::read(&self.0.content, digest).is_ok_and(|image| image.id.hex().starts_with(hex));
         all.into_iter().find(|(_, digest)| has_id(digest)).map(|(name, _)| name)
     }
 
@@ -107,7 +109,11 @@ impl ImageStore {
         let index = Some(top).filter(|top| *top != manifest);
         // The managers can give it back, as a registry can.
         let (store, named) = (self.clone(), Named::new(manifest, index, Origin::Registry, (self.0.clock)()));
-        blocking(move || (store.references().put(parsed.whole(), named), lease).0).await
+        blocking(move || {
+            let _lease = lease;
+            store.references().put(parsed.whole(), named)
+        })
+        .await
     }
 
     /// Resolves a reference in its registry.
@@ -137,7 +143,7 @@ impl ImageStore {
 
     async fn download(&self, reference: &Reference, credentials: &Credentials) -> Result<Image, ImageError> {
         let (manifest, index) = Box::pin(self.0.registries.pull(&self.0.content, reference, credentials)).await?;
-        // Its own lease protects the content even if the caller is cancelled.
+        // A lease of the thread's own protects the content even if the caller is cancelled.
         let (store, name, lease) = (self.clone(), reference.whole(), self.lease().await);
         let record = move || {
             let _lease = lease;
