@@ -17,6 +17,7 @@ pub use mesh_datapath as datapath;
 pub use mesh_datapath::doctor;
 pub use mesh_diagnosis as diagnosis;
 pub use mesh_dns as dns;
+pub use mesh_images as images;
 pub use mesh_manager as manager;
 pub use mesh_model as model;
 pub use mesh_runtime as runtime;

@@ -18,6 +18,7 @@ use mesh_daemon::api::{
     self, Api, ApiFuture, Cluster, Connection, Init, Join, LocalNode, LocalNodeState, LogLine, LogOptions, Output,
     RuntimeFacts, types,
 };
+use mesh_daemon::images::Credentials;
 use mesh_daemon::model::clock::Clock;
 use mesh_daemon::model::cluster::Cluster as ClusterObject;
 use mesh_daemon::model::firewall;
@@ -31,7 +32,6 @@ use mesh_daemon::model::resources::{Platform, Resources};
 use mesh_daemon::model::standalone::ContainerRequest;
 use mesh_daemon::model::task::{Task, TaskStatus};
 use mesh_daemon::runtime::fake::{FakeRuntime, Script};
-use mesh_daemon::runtime::images::Credentials;
 use mesh_daemon::runtime::{Runtime, RuntimeEvent};
 use mesh_daemon::store::{Local as Alone, Replica, Store};
 use rand::Rng as _;
@@ -417,8 +417,8 @@ impl api::Ingress for FakeCluster {
 
 /// It keeps no images.
 impl api::PushedImages for FakeCluster {
-    fn blobs(&self) -> Arc<mesh_daemon::runtime::images::BlobStore> {
-        mesh_daemon::runtime::images::BlobStore::new("/dev/null/pushed".into())
+    fn blobs(&self) -> Arc<mesh_daemon::images::BlobStore> {
+        mesh_daemon::images::BlobStore::new("/dev/null/pushed".into())
     }
 
     fn replicate(&self, _: Vec<String>) -> api::ApiFuture<'_, ()> {

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt as _;
+use mesh_daemon::images::Export;
 use mesh_daemon::runtime::docker::DockerRuntime;
-use mesh_daemon::runtime::images::Export;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;

@@ -7,8 +7,8 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
-use mesh_daemon::runtime::images::unpacker::Unpacker;
-use mesh_daemon::runtime::images::{Credentials, Digest, ImageError, ImageOptions, ImageStore, InUse, MAX_LAYERS};
+use mesh_daemon::images::unpacker::Unpacker;
+use mesh_daemon::images::{Credentials, Digest, ImageError, ImageOptions, ImageStore, InUse, MAX_LAYERS};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use serde_json::json;
 use tar::EntryType;

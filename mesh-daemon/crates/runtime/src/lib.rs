@@ -52,7 +52,6 @@ pub use docker::gate::Gate;
 pub use driver::{ContainerAccess, Containers, Features, LocalImages, LocalVolumes, Monitoring, RuntimeDriver};
 pub use error::{ENGINE_HINT, RuntimeError};
 pub use events::{ContainerAction, ImageAction, Runtime, RuntimeEvent};
-pub use mesh_images as images;
 pub use mesh_images::FileStream;
 pub use mesh_images::pull_policy::PullPolicy;
 pub use stats::{CpuDetails, DiskCounter, LinkCounters, Stats};

@@ -30,6 +30,7 @@ use crate::api::{
 };
 use crate::cluster::rpc::Code;
 use crate::doctor::Finding;
+use crate::images::{Credentials, Described};
 use crate::manager::standalone;
 use crate::model::assignment::PeerNode;
 use crate::model::firewall::{Direction, RuleChange, Rules};
@@ -41,7 +42,6 @@ use crate::model::standalone::{ContainerRequest, Restarts, RunCommand, RunReply}
 use crate::model::task::{Task, TaskStatus};
 use crate::model::volume::Protections;
 use crate::report::chain;
-use crate::runtime::images::{Credentials, Described};
 use crate::runtime::{Runtime, RuntimeEvent, State};
 use crate::store::Store;
 

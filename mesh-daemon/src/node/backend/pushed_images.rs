@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use super::ApiBackend;
 use crate::api::{self, ApiFuture, Error, LocalState as _};
+use crate::images::BlobStore;
 use crate::model::id::NodeId;
 use crate::node::manager::pushed_images::BlobReplica;
-use crate::runtime::images::BlobStore;
 
 /// How long a demotion waits for the other managers to get the pushed images.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);

@@ -10,9 +10,9 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::api::{Error, runtime_error};
+use crate::images::Described;
 use crate::report::chain;
 use crate::runtime::RuntimeError;
-use crate::runtime::images::Described;
 
 /// Overall timeout of one resolution. It must not cut off a slow registry: the client would not see that a tag has moved.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -77,7 +77,7 @@ impl Registries {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::images::ImageError;
+    use crate::images::ImageError;
 
     /// Resolves at a registry that fails after `after_ms`; returns the elapsed milliseconds.
     async fn ask(registries: &Registries, image: &str, after_ms: u64, error: ImageError) -> u128 {

@@ -16,11 +16,11 @@ use super::paths::Paths;
 use super::startup::socket_mounts;
 use crate::agent::{self, DatapathConfig};
 use crate::api::Api;
+use crate::images::BlobStore;
 use crate::model::clock::Clock;
 use crate::model::cluster::PublishedAt;
 use crate::model::node::NodeDescription;
 use crate::runtime::Runtime;
-use crate::runtime::images::BlobStore;
 use crate::store::Store;
 use crate::supervisor::Supervisor;
 

@@ -11,13 +11,13 @@ use jiff::Timestamp;
 
 use crate::agent::{ManagerBlobs, Managers as _};
 use crate::cluster::rpc::{self, Code, RpcError, Stream, async_trait};
+use crate::images::{BlobStore, Digest, ImageError};
 use crate::model::id::NodeId;
 use crate::model::node::Role;
 use crate::model::pushed_image::{PushedImage, pinned_digest};
 use crate::model::revision::Revision;
 use crate::node::address::remotes::Remotes;
 use crate::report::chain;
-use crate::runtime::images::{BlobStore, Digest, ImageError};
 use crate::store::{Key, Store, Tables, Tx, retention};
 
 /// Interval between comparisons of the blobs with the store.

@@ -179,7 +179,7 @@ impl Node {
             peers,
             remotes: Arc::clone(&remotes),
             members: self.gossip.subscribe(),
-            blobs: crate::runtime::images::BlobStore::new(self.paths.pushed()),
+            blobs: crate::images::BlobStore::new(self.paths.pushed()),
             context: std::sync::Weak::new(),
             clock: self.clock.clone(),
             supervisor: Supervisor::default(),

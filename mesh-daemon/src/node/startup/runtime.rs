@@ -6,10 +6,10 @@ use std::time::SystemTime;
 
 use jiff::Timestamp;
 
+use crate::images::RegistryOptions;
 use crate::node::error::NodeError;
 use crate::report::chain;
 use crate::runtime::docker::DockerRuntime;
-use crate::runtime::images::RegistryOptions;
 use crate::runtime::oci::{OciOptions, OciRuntime, SelinuxLabelling};
 use crate::runtime::{ApiSocket, MountedSocket, Runtime, State, Status};
 

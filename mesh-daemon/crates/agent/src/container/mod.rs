@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
 use mesh_base::cidr::Cidr;
+use mesh_images::Credentials;
 use mesh_model::assignment::AssignedTask;
 use mesh_model::container::ContainerSpec;
 use mesh_model::expansion::{expand_payload, expand_spec};
@@ -17,7 +18,6 @@ use mesh_model::payload::PayloadId;
 use mesh_model::resources::GenericResource;
 use mesh_model::standalone::Bridge;
 use mesh_model::template::TemplateContext;
-use mesh_runtime::images::Credentials;
 use mesh_runtime::{Container, FileContent, HostNames, PullPolicy};
 
 use crate::assignments::payloads::{Content, Contents};

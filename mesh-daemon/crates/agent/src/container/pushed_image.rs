@@ -7,8 +7,8 @@ use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use mesh_base::report::chain;
 use mesh_cluster::rpc::ManagerClient;
+use mesh_images::{BlobSource, Digest, ImageError};
 use mesh_model::id::NodeId;
-use mesh_runtime::images::{BlobSource, Digest, ImageError};
 use mesh_runtime::{FileStream, Runtime, RuntimeError};
 
 use crate::session::managers::Managers;

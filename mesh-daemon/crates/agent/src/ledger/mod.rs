@@ -18,13 +18,13 @@ use std::{fmt, fs, io};
 
 use mesh_base::atomic_file;
 use mesh_base::report::chain;
+use mesh_images::Digest;
 use mesh_model::container::{Mount, MountKind};
 use mesh_model::home::bound_directory;
 use mesh_model::id::ServiceId;
 use mesh_model::meta::Version;
 use mesh_model::task::cut_contents;
 use mesh_model::volume::Contents;
-use mesh_runtime::images::Digest;
 use mesh_runtime::{Runtime, mount_table};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};

@@ -4,12 +4,12 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use mesh_base::report::chain;
+use mesh_images::Credentials;
 use mesh_model::container::MountKind;
 use mesh_model::id::TaskId;
 use mesh_model::task::TaskSpec;
 use mesh_model::volume::Incoming;
 use mesh_model::volume_move::VolumeMove;
-use mesh_runtime::images::Credentials;
 use mesh_runtime::{Container, DOCKER_SOCKETS, VolumeSpec, volume_marks};
 use nix::fcntl::Flock;
 

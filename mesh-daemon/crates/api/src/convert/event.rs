@@ -137,7 +137,7 @@ pub(crate) fn runtime_event(change: RuntimeEvent, now: Timestamp) -> types::Even
                 ImageAction::Tagged => "tag",
                 ImageAction::Untagged => "untag",
             };
-            let name = mesh_runtime::images::familiar(&name);
+            let name = mesh_images::familiar(&name);
             let untied = name.split('@').next().unwrap_or_default();
             let plain = untied.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(untied, |(of, _)| of);
             let attributes = Labels::from([("name".to_owned(), plain.to_owned())]);

@@ -5,8 +5,8 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use mesh_base::report::chain;
 use mesh_control::{self as control, Code};
+use mesh_images::ImageError;
 use mesh_runtime::RuntimeError;
-use mesh_runtime::images::ImageError;
 
 use super::version::VersionError;
 use crate::types::ErrorBody;

@@ -3,11 +3,11 @@
 use jiff::Timestamp;
 use mesh_base::cidr::Cidr;
 use mesh_base::report::chain;
+use mesh_images::Digest;
 use mesh_model::assignment::PeerNode;
 use mesh_model::id::{NetworkId, TaskId};
 use mesh_model::local_network::{LocalLink, LocalNetworks};
 use mesh_model::network::{HOST, HOST_ID, Network};
-use mesh_runtime::images::Digest;
 use mesh_runtime::{State, Status};
 use serde_json::{Map, Value, json};
 

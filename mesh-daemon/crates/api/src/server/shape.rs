@@ -4,7 +4,7 @@
 
 use axum::body::Body;
 use axum::http::{Method, Request, Response, StatusCode, header};
-use mesh_runtime::images::ARCHITECTURE;
+use mesh_images::ARCHITECTURE;
 use serde_json::{Map, Value, json};
 
 use crate::http::body;

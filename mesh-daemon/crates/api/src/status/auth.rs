@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
-use mesh_runtime::images::Credentials;
+use mesh_images::Credentials;
 
 use crate::http::body;
 use crate::http::error::Error;

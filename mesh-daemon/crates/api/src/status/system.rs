@@ -9,7 +9,7 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use mesh_base::report::chain;
-use mesh_runtime::images::ARCHITECTURE;
+use mesh_images::ARCHITECTURE;
 use oci_spec::distribution::{ParseError, Reference};
 
 use crate::convert::{self, Tokens};

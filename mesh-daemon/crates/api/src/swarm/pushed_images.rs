@@ -13,10 +13,10 @@ use axum::http::StatusCode;
 use futures_util::StreamExt as _;
 use mesh_base::finding::Finding;
 use mesh_control::pushed_images::{self, check_architectures, find, qualified, record};
+use mesh_images::{Digest, ImageError, familiar};
 use mesh_model::id::PushedImageId;
 use mesh_model::meta::Meta;
 use mesh_model::pushed_image::{ImageParts, PushedImage};
-use mesh_runtime::images::{Digest, ImageError, familiar};
 use mesh_store::retention;
 
 use crate::http::body;

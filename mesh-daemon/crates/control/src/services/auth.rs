@@ -1,8 +1,8 @@
 //! Registry credentials of a service: sent with a request, stored with the spec, and never returned.
 
+use mesh_images::Credentials;
 use mesh_model::payload::Payload;
 use mesh_model::service::Service;
-use mesh_runtime::images::Credentials;
 
 use crate::Error;
 

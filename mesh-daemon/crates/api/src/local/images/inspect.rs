@@ -1,7 +1,7 @@
 //! `GET /images/NAME/json` and `GET /images/NAME/history`, from the image configuration.
 
 use jiff::Timestamp;
-use mesh_runtime::images::{ARCHITECTURE, ImageDetails, ImageSummary};
+use mesh_images::{ARCHITECTURE, ImageDetails, ImageSummary};
 use serde_json::{Value, json};
 
 use super::{digests, tags};

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use axum::Json;
 use axum::extract::{Extension, State};
 use jiff::Timestamp;
+use mesh_images::{Digest, ImageSummary, repository};
 use mesh_runtime::Status;
-use mesh_runtime::images::{Digest, ImageSummary, repository};
 
 use super::pattern::Pattern;
 use super::{Api, all, created, digests, select, tags};

@@ -12,7 +12,7 @@ use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::StreamExt as _;
-use mesh_runtime::images::Digest;
+use mesh_images::Digest;
 use tokio::io::AsyncWriteExt as _;
 
 use super::{Api, familiar};

@@ -21,7 +21,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use jiff::Timestamp;
-use mesh_runtime::images::{ImageDetails, ImageSummary, is_placeholder, repository};
+use mesh_images::{ImageDetails, ImageSummary, is_placeholder, repository};
 use oci_spec::distribution::Reference;
 
 use crate::http::error::Error;
@@ -34,7 +34,7 @@ pub(crate) use self::pull::{credentials, pull, registry_auth};
 pub(crate) use self::registry_config::registry_config;
 pub(crate) use self::remove::{prune, remove};
 pub(crate) use self::save::save;
-pub(crate) use mesh_runtime::images::familiar;
+pub(crate) use mesh_images::familiar;
 
 type Api = State<Arc<ApiContext>>;
 

@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
-use mesh_runtime::images::{ARCHITECTURE, Credentials};
+use mesh_images::{ARCHITECTURE, Credentials};
 
 use super::load::line;
 use super::{Api, familiar, find, matching_names, normalize};

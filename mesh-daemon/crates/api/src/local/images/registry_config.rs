@@ -1,7 +1,7 @@
 //! The registry settings that `docker info` shows.
 
 use mesh_base::cidr::Cidr;
-use mesh_runtime::images::{DOCKER_HUB, RegistryOptions};
+use mesh_images::{DOCKER_HUB, RegistryOptions};
 use serde_json::json;
 
 use crate::types;

@@ -6,8 +6,8 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use mesh_base::report::chain;
+use mesh_images::{ImageError, ImageSummary, is_placeholder, repository};
 use mesh_runtime::RuntimeError;
-use mesh_runtime::images::{ImageError, ImageSummary, is_placeholder, repository};
 use serde_json::{Value, json};
 
 use super::list::total_bytes;

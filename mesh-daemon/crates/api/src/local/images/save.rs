@@ -6,7 +6,7 @@ use axum::body::Body;
 use axum::extract::{Query, State};
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
-use mesh_runtime::images::{Export, ImageSummary, repository};
+use mesh_images::{Export, ImageSummary, repository};
 
 use super::{Api, all, matching_names, normalize, select};
 use crate::http::error::Error;

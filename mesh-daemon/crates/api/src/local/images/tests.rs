@@ -1,4 +1,4 @@
-use mesh_runtime::images::{Digest, Export};
+use mesh_images::{Digest, Export};
 use serde_json::json;
 
 use super::*;

@@ -8,8 +8,8 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, Request, StatusCode, header};
 use futures_util::{StreamExt as _, stream};
+use mesh_images::Credentials;
 use mesh_model::id::NodeId;
-use mesh_runtime::images::Credentials;
 use mesh_store::node_matches;
 
 use super::{Api, credentials};
