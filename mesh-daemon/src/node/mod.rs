@@ -5,6 +5,7 @@
 //! controllers.
 
 mod address;
+mod answers;
 mod backend;
 mod clean;
 mod context;

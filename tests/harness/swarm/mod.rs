@@ -1,6 +1,7 @@
 //! A swarm in memory behind the Docker API: the real router and store, and in the place of nodes a
 //! [`FakeCluster`] with an orchestrator that makes every task run at once.
 
+mod nodes;
 mod orchestrate;
 
 use std::collections::BTreeMap;
@@ -31,6 +32,7 @@ use mesh_daemon::model::node::{
 use mesh_daemon::model::resources::{Platform, Resources};
 use mesh_daemon::model::standalone::ContainerRequest;
 use mesh_daemon::model::task::{Task, TaskStatus};
+use mesh_daemon::requests::Nodes;
 use mesh_daemon::runtime::fake::{FakeRuntime, Script};
 use mesh_daemon::runtime::{Runtime, RuntimeEvent};
 use mesh_daemon::store::{Local as Alone, Replica, Store};
@@ -61,7 +63,7 @@ pub struct FakeCluster {
     /// Fake data path counters.
     pub counts: Mutex<api::metrics::Counts>,
     /// The flows of the nodes that answer.
-    pub flows: Mutex<BTreeMap<NodeId, Vec<api::types::Flow>>>,
+    pub flows: Arc<Mutex<BTreeMap<NodeId, Vec<api::types::Flow>>>>,
 }
 
 impl Default for FakeCluster {
@@ -78,7 +80,7 @@ impl Default for FakeCluster {
             engine: Mutex::default(),
             peers: Mutex::default(),
             counts: Mutex::default(),
-            flows: Mutex::default(),
+            flows: Arc::default(),
         }
     }
 }
@@ -365,16 +367,6 @@ impl api::Peers for FakeCluster {
         .boxed()
     }
 
-    fn flows(&self, node: NodeId, _: Option<u64>) -> ApiFuture<'_, api::types::Flows> {
-        let flows = self.flows.lock().unwrap_or_else(std::sync::PoisonError::into_inner).get(&node).cloned();
-        let flows = flows.map(|flows| api::types::Flows { flows, ..api::types::Flows::default() });
-        async move { flows.ok_or_else(|| api::Error::unavailable(format!("{node} has no data path"))) }.boxed()
-    }
-
-    fn inspect_tasks(&self, node: NodeId) -> ApiFuture<'_, mesh_daemon::model::inspection::Inspections> {
-        async move { Err(api::Error::unavailable(format!("{node} runs no programs"))) }.boxed()
-    }
-
     fn reach(&self, node: NodeId) -> ApiFuture<'_, Box<dyn Connection>> {
         async move {
             let peers = self.peers.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
@@ -386,8 +378,8 @@ impl api::Peers for FakeCluster {
         .boxed()
     }
 
-    fn usage(&self) -> ApiFuture<'_, Vec<types::NodeUsage>> {
-        async { Ok(Vec::new()) }.boxed()
+    fn nodes(&self) -> Nodes {
+        nodes::fake(self.local().node_id, Arc::clone(&self.flows), Arc::clone(&self.runtime))
     }
 }
 
@@ -404,10 +396,6 @@ impl api::Firewall for FakeCluster {
 impl api::Ingress for FakeCluster {
     fn addresses(&self) -> Vec<types::FloatingAddress> {
         Vec::new()
-    }
-
-    fn survey(&self, _: NodeId, _: std::net::IpAddr) -> ApiFuture<'_, mesh_daemon::model::floating::Survey> {
-        async { Err(api::Error::unavailable("this node has no links")) }.boxed()
     }
 
     fn unfit_for_clients(&self) -> Option<&'static str> {

@@ -33,3 +33,19 @@ wire! {
         bytes "Bytes": u64,
     }
 }
+
+/// Traffic of one service on this node. Nodes report it to managers, which may run another version.
+#[derive(Clone, Copy, Debug, Default, serde::Serialize, serde::Deserialize)]
+#[serde(default)]
+pub struct ServiceCounts {
+    /// Packets received for the service.
+    pub packets: u64,
+    /// Bytes received, including link-layer headers.
+    pub bytes: u64,
+    /// Reply packets from tasks to clients.
+    pub replies: u64,
+    /// Bytes of the reply packets.
+    pub reply_bytes: u64,
+    /// Flows delivered to tasks.
+    pub flows: u64,
+}

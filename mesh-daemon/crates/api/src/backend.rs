@@ -1,6 +1,5 @@
 //! What the API needs from the node, as one trait for each concern, and the values that they exchange.
 
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,31 +14,24 @@ use mesh_images::{BlobStore, Credentials};
 use mesh_model::assignment::PeerNode;
 use mesh_model::cluster::ClusterSpec;
 use mesh_model::firewall::{Direction, RuleChange, Rules};
-use mesh_model::floating::Survey;
 use mesh_model::id::{NetworkId, NodeId, TaskId};
-use mesh_model::inspection::Inspections;
 use mesh_model::local_network::LocalNetworks;
 use mesh_model::node::Availability;
 use mesh_model::payload::Payload;
 use mesh_model::standalone::{ContainerRequest, Restarts, RunCommand, RunReply};
 use mesh_model::task::{Task, TaskStatus};
 use mesh_model::volume::Protections;
+use mesh_requests::logs::{LogLine, LogOptions};
+use mesh_requests::{Connection, Nodes};
 use mesh_runtime::{Runtime, RuntimeEvent};
 use mesh_store::Store;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{broadcast, watch};
 
 use crate::http::error::Error;
-use crate::http::stdcopy::Output;
 use crate::types;
 
 /// The boxed future of a fallible API operation.
 pub type ApiFuture<'a, T> = BoxFuture<'a, Result<T, Error>>;
-
-/// A byte stream that can carry HTTP.
-pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Connection for T {}
 
 /// The backend of the API: all that it needs from the node besides the store.
 pub trait Cluster:
@@ -180,14 +172,8 @@ pub trait Peers: Send + Sync + 'static {
     /// Connects to another node's Docker API, served there by [`crate::Api::serve_manager`]. Works only on managers.
     fn reach(&self, node: NodeId) -> ApiFuture<'_, Box<dyn Connection>>;
 
-    /// Traffic by service, from every node that responds in time.
-    fn usage(&self) -> ApiFuture<'_, Vec<types::NodeUsage>>;
-
-    /// What a node has counted in the last seconds, or ever.
-    fn flows(&self, node: NodeId, seconds: Option<u64>) -> ApiFuture<'_, types::Flows>;
-
-    /// The images and listeners of a node's tasks.
-    fn inspect_tasks(&self, node: NodeId) -> ApiFuture<'_, Inspections>;
+    /// The way to ask the nodes.
+    fn nodes(&self) -> Nodes;
 }
 
 /// This node's firewall rules.
@@ -203,9 +189,6 @@ pub trait Firewall: Send + Sync + 'static {
 pub trait Ingress: Send + Sync + 'static {
     /// The floating addresses with their holders, as this node knows them from gossip.
     fn addresses(&self) -> Vec<types::FloatingAddress>;
-
-    /// Asks a node what its links say of an address. Works only on managers.
-    fn survey(&self, node: NodeId, address: IpAddr) -> ApiFuture<'_, Survey>;
 
     /// Why a load balancer should send this node no clients.
     fn unfit_for_clients(&self) -> Option<&'static str>;
@@ -381,34 +364,6 @@ pub struct RuntimeFacts {
     pub security_options: Vec<String>,
     /// What the runtime cannot do on this host.
     pub warnings: Vec<String>,
-}
-
-/// Selects log lines.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LogOptions {
-    /// Include stdout.
-    pub stdout: bool,
-    /// Include stderr.
-    pub stderr: bool,
-    /// Keep streaming new lines.
-    pub follow: bool,
-    /// Omit lines before this time.
-    pub since: Option<Timestamp>,
-    /// Omit lines after this time.
-    pub until: Option<Timestamp>,
-    /// Maximum number of past lines; None for all.
-    pub tail: Option<u64>,
-}
-
-/// A chunk of output, usually one line with its line feed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LogLine {
-    /// When it was written.
-    pub at: Timestamp,
-    /// The stream it was written to.
-    pub output: Output,
-    /// The bytes.
-    pub bytes: Bytes,
 }
 
 /// A user's drain of this node.

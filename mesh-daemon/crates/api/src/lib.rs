@@ -27,12 +27,14 @@ mod server;
 mod status;
 mod swarm;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{Request, Response};
 use mesh_base::report::chain;
+use mesh_requests::{EngineCall, Nodes, v0_4};
 use mesh_runtime::Runtime;
 use mesh_store::{Store, Tx, View};
 use parking_lot::Mutex;
@@ -49,7 +51,6 @@ use crate::swarm::json_cache;
 pub use crate::audit::AuditLog;
 pub use crate::backend::*;
 pub use crate::http::error::{Error, runtime_error};
-pub use crate::http::stdcopy::Output;
 pub use crate::http::version::{Version, VersionError};
 pub use crate::import::host::ask_host;
 pub use crate::server::access::Access;
@@ -58,6 +59,8 @@ pub use crate::server::listener::{
 };
 pub use crate::server::tls::{Remote, RemoteError};
 pub use mesh_api_types as types;
+pub use mesh_requests::Connection;
+pub use mesh_requests::logs::{LogLine, LogOptions, Output};
 
 pub use self::status::metrics;
 
@@ -136,6 +139,9 @@ impl Api {
         server::listener::serve_http(connection, move |request| {
             let api = Arc::clone(&self);
             async move {
+                if let Some(question) = v0_4::question(request.uri()) {
+                    return v0_4::respond(question, &*api.shared.nodes().answers).await.map(Body::new);
+                }
                 let next = |request| router::answer_manager(&api, request);
                 access::answer(&api.shared, &Caller::manager(), request, next).await
             }
@@ -143,9 +149,24 @@ impl Api {
         .await;
     }
 
-    /// Asks the nodes for their copies of volumes. Works only on managers.
-    pub async fn survey(&self, question: &mesh_volume::Question) -> mesh_volume::Survey {
-        swarm::volume_survey::survey(&self.shared, question).await
+    /// This node's volumes, as `meshctl volume ls` shows them.
+    pub async fn volumes(&self) -> Result<Vec<types::Volume>, Error> {
+        swarm::node_volumes::own_volumes(&self.shared).await
+    }
+
+    /// The loads of this node and its tasks, as `meshctl top` shows them.
+    pub async fn loads(&self) -> Result<BTreeMap<String, types::Load>, Error> {
+        status::usage::own_loads(&self.shared).await
+    }
+
+    /// Takes a step of an import on this host.
+    pub async fn import_step(&self, step: types::HostStep) -> Result<types::HostAnswer, Error> {
+        import::host::run_step(Arc::clone(&self.shared), step).await
+    }
+
+    /// Calls this host's Docker Engine for an import.
+    pub async fn call_engine(&self, call: EngineCall) -> Result<serde_json::Value, Error> {
+        import::host::call_engine(&self.shared, call).await
     }
 
     /// Waits for the remaining hijacked streams.
@@ -185,6 +206,11 @@ impl ApiContext {
 
     fn leads(&self, view: &mesh_store::Tables) -> bool {
         self.node.local().node_id.and_then(|id| view.nodes().get(id)?.manager.as_ref()).is_some_and(|it| it.leader)
+    }
+
+    /// The way to ask the nodes.
+    fn nodes(&self) -> Nodes {
+        self.peers.nodes()
     }
 
     /// The container runtime.

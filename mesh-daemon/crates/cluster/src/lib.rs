@@ -27,6 +27,7 @@
 pub mod backup;
 pub mod ca;
 pub mod gossip;
+pub mod move_messages;
 pub mod raft;
 mod raft_over_rpc;
 pub mod rpc;

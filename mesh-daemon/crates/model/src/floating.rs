@@ -111,7 +111,7 @@ impl std::fmt::Display for HookState {
 /// What a node finds on its links about an address that is to be added.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Survey {
+pub struct AddressProbe {
     /// Whether the node could hold it: it lies on one of its links, or the node has a hook.
     pub can_hold: bool,
     /// Whether the node has it already, and not as a floating address.

@@ -6,10 +6,8 @@ use std::time::Duration;
 
 use super::ApiBackend;
 use crate::agent::AddressStatus;
-use crate::api::{self, ApiFuture, Error, LocalNodeState, LocalState as _, types};
-use crate::model::floating::Survey;
+use crate::api::{self, LocalNodeState, LocalState as _, types};
 use crate::model::id::NodeId;
-use crate::node::streams::survey;
 
 /// The time in which a node that a script has just made active says that it would take an address.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
@@ -58,13 +56,6 @@ impl api::Ingress for ApiBackend {
             }
         };
         self.context.snapshot.addresses().into_iter().map(describe).collect()
-    }
-
-    fn survey(&self, node: NodeId, address: IpAddr) -> ApiFuture<'_, Survey> {
-        Box::pin(async move {
-            let asked = survey::request(&self.node_streams()?, node, address).await;
-            asked.map_err(|rpc_error| Error::unavailable(rpc_error.text))
-        })
     }
 
     fn unfit_for_clients(&self) -> Option<&'static str> {

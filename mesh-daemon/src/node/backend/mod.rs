@@ -21,12 +21,12 @@ use super::doctor;
 use super::membership::files::SwarmFiles;
 use super::membership::intent::Intent;
 use super::startup::runtime;
-use super::streams::relay::{self, NodeStreams, StreamRequest};
-use super::streams::{flows, inspection, logs, query, usage};
+use super::streams::relay::NodeStreams;
+use super::streams::usage;
 use crate::api::metrics::Counts;
 use crate::api::{
     self, ApiFuture, Connection, Error, Init, Join, LocalNode, LocalNodeState, LocalState as _, LogLine, LogOptions,
-    Restore, RuntimeFacts, types,
+    Peers as _, Restore, RuntimeFacts, types,
 };
 use crate::cluster::rpc::Code;
 use crate::doctor::Finding;
@@ -35,13 +35,13 @@ use crate::manager::standalone;
 use crate::model::assignment::PeerNode;
 use crate::model::firewall::{Direction, RuleChange, Rules};
 use crate::model::id::{NetworkId, NodeId, TaskId};
-use crate::model::inspection::Inspections;
 use crate::model::local_network::LocalNetworks;
-use crate::model::node::{Node, NodeState};
 use crate::model::standalone::{ContainerRequest, Restarts, RunCommand, RunReply};
 use crate::model::task::{Task, TaskStatus};
 use crate::model::volume::Protections;
 use crate::report::chain;
+use crate::requests::Nodes;
+use crate::requests::logs::LogRequest;
 use crate::runtime::{Runtime, RuntimeEvent, State};
 use crate::store::Store;
 
@@ -328,51 +328,20 @@ impl api::Peers for ApiBackend {
             let view = self.context.stores.borrow().as_ref().map(Store::view);
             let node = view.and_then(|view| view.tasks().get(task).and_then(|task| task.node_id));
             let node = node.ok_or_else(|| Error::internal(format!("task {task} has no node yet")))?;
-            let wanted = StreamRequest::Logs(logs::LogRequest::new(task, &options));
-
-            let chunks = self.node_streams()?.answer(node, &wanted).await;
-            Ok(logs::decode(chunks.map_err(|rpc_error| Error::unavailable(rpc_error.text))?))
+            let lines = self.nodes().logs(node, LogRequest { task, options }).await;
+            lines.map_err(|rpc_error| Error::unavailable(rpc_error.text))
         })
     }
 
     fn reach(&self, node: NodeId) -> ApiFuture<'_, Box<dyn Connection>> {
-        Box::pin(async move {
-            let joined = relay::to_containers(&self.node_streams()?, node).await;
-            joined.map_err(|rpc_error| Error::unavailable(rpc_error.text))
-        })
+        Box::pin(
+            async move { self.nodes().connect(node).await.map_err(|rpc_error| Error::unavailable(rpc_error.text)) },
+        )
     }
 
-    fn usage(&self) -> ApiFuture<'_, Vec<types::NodeUsage>> {
-        Box::pin(async move {
-            let node_streams = self.node_streams()?;
-            let view = self.context.stores.borrow().as_ref().map(Store::view);
-            let ready = |node: &&Arc<Node>| node.status.state == NodeState::Ready;
-            let nodes = view.iter().flat_map(|view| view.nodes().iter().filter(ready)).map(|node| node.id);
-            Ok(usage::request_usage(&node_streams, nodes.collect()).await)
-        })
-    }
-
-    fn flows(&self, node: NodeId, seconds: Option<u64>) -> ApiFuture<'_, types::Flows> {
-        Box::pin(async move {
-            // Its own need no leader.
-            if self.local().node_id == Some(node) {
-                return flows::counted(&self.context.snapshot, self.now(), seconds)
-                    .map_err(|rpc_error| Error::unavailable(rpc_error.text));
-            }
-            let asked = query::ask(&self.node_streams()?, node, StreamRequest::Flows(seconds)).await;
-            asked.map_err(|rpc_error| Error::unavailable(rpc_error.text))
-        })
-    }
-
-    fn inspect_tasks(&self, node: NodeId) -> ApiFuture<'_, Inspections> {
-        Box::pin(async move {
-            let asked = if self.local().node_id == Some(node) {
-                inspection::inspect(self.context.runtime.as_ref()).await
-            } else {
-                query::ask(&self.node_streams()?, node, StreamRequest::Inspection).await
-            };
-            asked.map_err(|rpc_error| Error::unavailable(rpc_error.text))
-        })
+    fn nodes(&self) -> Nodes {
+        let relay = self.node_streams.borrow().clone().map(|streams| Arc::new(streams) as _);
+        Nodes { relay, own: self.local.borrow().node_id, answers: Arc::clone(&self.context) as _ }
     }
 }
 
@@ -412,7 +381,7 @@ impl api::Diagnostics for ApiBackend {
                     findings
                 }
                 (Some(doctor), Some(store), Some(node_streams)) => match store.fresh_view().await {
-                    Ok(view) => doctor.all(&view, &node_streams).await,
+                    Ok(view) => doctor.all(&view, &node_streams, &self.nodes()).await,
                     Err(error) => doctor.without_quorum(&error).await,
                 },
                 (Some(doctor), _, _) => doctor.check_local().await,

@@ -9,7 +9,6 @@ mod floating;
 mod hooks;
 mod neighbours;
 mod probe;
-mod request;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -17,12 +16,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::StreamExt as _;
 use jiff::Timestamp;
 use tokio::sync::watch;
 
-use self::request::request_report;
 use super::address::listen_addr;
 use super::address::remotes::Remotes;
 use super::address::settings::PublishedAt;
@@ -30,7 +26,7 @@ use super::startup::socket_mounts::SocketMounts;
 use super::streams::relay::NodeStreams;
 use crate::agent;
 use crate::cluster::gossip::{Liveness, Members, NodeKey};
-use crate::cluster::rpc::{ManagerAddr, Peers, Stream};
+use crate::cluster::rpc::{ManagerAddr, Peers};
 use crate::cluster::trust::KeyStore;
 use crate::datapath::maps::Maps;
 use crate::datapath::xdp::XdpRule;
@@ -41,12 +37,10 @@ use crate::model::clock::Clock;
 use crate::model::cluster::DATA_PATH_PORT;
 use crate::model::id::NodeId;
 use crate::node::address::listen_addr::hostname;
-use crate::report::chain;
+use crate::requests::Nodes;
 use crate::store::{self, Tables};
 use crate::supervisor::Supervisor;
 
-/// Timeout for a node's report, including the time that it listens for probes.
-const NODE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for a call to a manager or member.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -72,15 +66,6 @@ pub(super) struct Doctor {
     pub(super) draining: watch::Receiver<bool>,
     pub(super) has_address_hook: bool,
     pub(super) socket_mounts: SocketMounts,
-}
-
-/// Runs the checks and streams the report to the requesting manager.
-pub(super) fn reported(doctor: Arc<Doctor>) -> Stream<Bytes> {
-    let report = async move {
-        let report = doctor.report(true).await;
-        Ok(Bytes::from(serde_json::to_vec(&report).unwrap_or_default()))
-    };
-    futures_util::stream::once(report).boxed()
 }
 
 /// Host checks that need no swarm. `folder` is the swarm state directory.
@@ -162,29 +147,29 @@ impl Doctor {
     }
 
     /// Checks all nodes: this one directly, which works without a leader, and the others through their sessions.
-    pub(super) async fn all(&self, view: &Tables, node_streams: &NodeStreams) -> Vec<Finding> {
+    pub(super) async fn all(&self, view: &Tables, streams: &NodeStreams, swarm: &Nodes) -> Vec<Finding> {
         // The other checks would advise to repair a swarm that must stay down.
         if let Some(replaced) = nodes::replaced(view, self.key_store.credentials().identity().node) {
             return named(vec![replaced], &hostname());
         }
-        let first = self.check_cluster(view, node_streams).await;
+        let first = self.check_cluster(view, streams, swarm).await;
         // Retry once: probes can be lost by chance, or on a node that is just starting.
-        if first.has_lost_probes { self.check_cluster(view, node_streams).await.findings } else { first.findings }
+        if first.has_lost_probes { self.check_cluster(view, streams, swarm).await.findings } else { first.findings }
     }
 
-    async fn check_cluster(&self, view: &Tables, node_streams: &NodeStreams) -> Verdict {
+    async fn check_cluster(&self, view: &Tables, streams: &NodeStreams, swarm: &Nodes) -> Verdict {
         let own = self.key_store.credentials().identity().node;
         let asked = view.nodes().iter().map(|node| async move {
-            let report =
-                if node.id == own { Ok(self.report(true).await) } else { request_report(node.id, node_streams).await };
-            let has_vote = node_streams.vote(node.id).is_some();
-            Answer { node, has_vote, report: report.map_err(|error| chain(&error)), received_at: self.clock.now() }
+            let report = swarm.report(node.id).await.map_err(|error| error.text);
+            let has_vote = streams.vote(node.id).is_some();
+            Answer { node, has_vote, report, received_at: self.clock.now() }
         });
         let answers = futures_util::future::join_all(asked).await;
         nodes::judge(view, Examiner { node: own, hostname: &hostname() }, answers, self.clock.now())
     }
 
-    async fn report(&self, listens: bool) -> Report {
+    /// Checks this node. If it `listens`, the report says which probes of the other nodes have arrived.
+    pub(super) async fn report(&self, listens: bool) -> Report {
         let settings = self.remotes.settings();
         let port = settings.data_path_port.unwrap_or(DATA_PATH_PORT);
         let pins = self.pins.clone();

@@ -17,7 +17,7 @@ mod volume_moves;
 
 use std::convert::Infallible;
 use std::path::Path;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -31,7 +31,6 @@ use self::health::Health;
 use self::pushed_images::BlobReplica;
 use self::resignation::ResignError;
 use super::address::remotes::Remotes;
-use super::context::NodeContext;
 use super::error::{NodeError, blocking};
 use super::membership::files::SwarmFiles;
 use super::membership::plan::{File, FileStep};
@@ -49,9 +48,9 @@ use crate::model::cluster::{Cluster, SharedKey};
 use crate::model::id::{NodeId, TaskId};
 use crate::model::payload::Payload;
 use crate::report::chain;
+use crate::requests::{Answers, Nodes};
 use crate::store::{Store, View, conversion};
 use crate::supervisor::Supervisor;
-use crate::volume::Survey;
 
 /// Rotation interval of gossip and IPsec keys.
 const KEY_ROTATION_INTERVAL: Duration = Duration::from_hours(12);
@@ -93,8 +92,8 @@ pub(crate) struct ManagerConfig {
     pub(crate) remotes: Arc<Remotes>,
     pub(crate) members: watch::Receiver<Arc<gossip::Members>>,
     pub(crate) blobs: Arc<BlobStore>,
-    /// Has the API, through which the leader asks the nodes for their volumes.
-    pub(crate) context: Weak<NodeContext>,
+    /// What this node answers when it asks itself as the leader.
+    pub(crate) answers: Arc<dyn Answers>,
     pub(crate) clock: Clock,
     pub(crate) supervisor: Supervisor,
 }
@@ -152,10 +151,9 @@ impl Manager {
         tasks.spawn(replica.run());
         tasks.spawn(fencing.run());
         tasks.spawn(admission::record_newer_nodes(store.clone(), callers));
-        let node_streams = NodeStreams::new(dispatcher.clone(), raft.clone(), parts.peers);
+        let node_streams = NodeStreams::new(dispatcher.clone(), raft.clone(), store.clone(), parts.peers);
         let leader = Leader {
-            streams: node_streams.clone(),
-            context: parts.context,
+            nodes: Nodes { relay: Some(Arc::new(node_streams.clone())), own: Some(own), answers: parts.answers },
             raft: raft.clone(),
             store: store.clone(),
             dispatcher,
@@ -257,8 +255,7 @@ pub(crate) fn check_log_exists(path: &Path) -> Result<(), StorageError> {
 
 /// The components that run only on the leader.
 struct Leader {
-    streams: NodeStreams,
-    context: Weak<NodeContext>,
+    nodes: Nodes,
     raft: Raft,
     store: Store,
     dispatcher: Dispatcher,
@@ -321,8 +318,8 @@ impl Leader {
         let ids = Box::new(|| TaskId::random(&mut rand::rng()));
         let (presence, members) = (watch::Sender::new(Presence::default()), self.members.clone());
         let ask = |question| {
-            let api = self.context.upgrade().and_then(|context| context.api.get()?.upgrade());
-            async move { if let Some(api) = api { api.survey(&question).await } else { Survey::default() } }
+            let (nodes, view) = (self.nodes.clone(), self.store.view());
+            async move { nodes.survey(&view, &question).await }
         };
         let controllers = async {
             adoption.await?;
@@ -336,7 +333,7 @@ impl Leader {
             ended = rotation::lead(&self.store, term, &self.clock) => ended,
             ended = maintain(&self.store, term, &self.clock) => ended,
             () = handover::lead(&self.raft, &self.dispatcher, &self.leads, term) => Ok(()),
-            () = volume_moves::lead(&self.store, term, &self.streams) => Ok(()),
+            () = volume_moves::lead(&self.store, term, &self.nodes) => Ok(()),
             () = presence::watch(members, &self.store, &presence) => Ok(()),
         };
         if let Err(error) = ended {

@@ -11,13 +11,13 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::agent::volume_moves::{MoveRequest, MoveStep, Signal};
+use crate::cluster::move_messages::{MoveRequest, MoveStep, Signal};
 use crate::cluster::rpc::Stream;
 use crate::model::id::{NodeId, VolumeMoveId};
 use crate::model::node::NodeState;
 use crate::model::volume_move::{MovePhase, MoveProgress, VolumeMove};
-use crate::node::streams::relay::{NodeStreams, StreamRequest, channel};
 use crate::report::chain;
+use crate::requests::{Nodes, queue};
 use crate::store::{Error, Kind, Store, WatchEvent};
 use crate::volume::Registry;
 
@@ -51,17 +51,17 @@ struct Link {
 struct Driver<'a> {
     store: &'a Store,
     term: u64,
-    streams: &'a NodeStreams,
+    nodes: &'a Nodes,
     id: VolumeMoveId,
 }
 
 /// Runs until the store closes. The caller drops it when the term ends.
-pub(super) async fn lead(store: &Store, term: u64, streams: &NodeStreams) {
+pub(super) async fn lead(store: &Store, term: u64, nodes: &Nodes) {
     let ((_, mut watch), mut running, mut ids) = (store.watch(), FuturesUnordered::new(), BTreeSet::new());
     loop {
         let view = store.view();
         let open = view.volume_moves().iter().filter(|it| !it.phase.is_final() && it.phase != MovePhase::Queued);
-        running.extend(open.filter(|it| ids.insert(it.id)).map(|it| Driver { store, term, streams, id: it.id }.run()));
+        running.extend(open.filter(|it| ids.insert(it.id)).map(|it| Driver { store, term, nodes, id: it.id }.run()));
         drop(view);
         loop {
             tokio::select! {
@@ -276,8 +276,8 @@ impl Driver<'_> {
         let node = node.ok_or_else(|| Failure::Refused("a node was removed".to_owned()))?;
         let target = it.to.and_then(|id| Some(self.store.view().nodes().get(id)?.name().to_owned()));
         let request = MoveRequest { id: it.id, attempt: it.attempt, volumes: it.volumes.clone(), step, target };
-        let ((down, messages), name) = (channel(), node.name().to_owned());
-        match self.streams.stream(node.id, &StreamRequest::VolumeMove(request), messages).await {
+        let ((down, messages), name) = (queue(), node.name().to_owned());
+        match self.nodes.move_step(node.id, request, messages).await {
             Ok(up) => Ok(Link { node: name, down, up }),
             Err(error) => Err(Failure::Broken(format!("node {name}: {}", error.text))),
         }

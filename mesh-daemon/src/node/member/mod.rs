@@ -218,7 +218,7 @@ impl RunningMember {
             remotes: Arc::clone(&remotes),
             members: gossip.members(),
             blobs: Arc::clone(&context.blobs),
-            context: Arc::downgrade(&context),
+            answers: Arc::clone(&context) as _,
             clock: context.clock.clone(),
             supervisor: context.supervisor.clone(),
         };

@@ -180,7 +180,7 @@ impl Node {
             remotes: Arc::clone(&remotes),
             members: self.gossip.subscribe(),
             blobs: crate::images::BlobStore::new(self.paths.pushed()),
-            context: std::sync::Weak::new(),
+            answers: Arc::new(Silent),
             clock: self.clock.clone(),
             supervisor: Supervisor::default(),
         };
@@ -192,6 +192,11 @@ impl Node {
         &mut self.member.as_mut().unwrap().0
     }
 }
+
+/// A simulated node has no runtime and no data path to tell of.
+struct Silent;
+
+impl crate::requests::Answers for Silent {}
 
 impl Owner for Node {
     fn files(&self) -> &SwarmFiles {

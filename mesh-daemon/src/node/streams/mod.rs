@@ -1,9 +1,7 @@
-//! Streams between a manager and a node: logs, traffic counts and requests for containers.
+//! This node's side of the requests of managers, and a manager's way to the other nodes.
 
 pub(crate) mod flows;
 pub(crate) mod inspection;
 pub(crate) mod logs;
-pub(crate) mod query;
 pub(crate) mod relay;
-pub(crate) mod survey;
 pub(crate) mod usage;

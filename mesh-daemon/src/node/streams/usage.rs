@@ -1,46 +1,25 @@
-//! Collects per-service traffic counters from nodes. They count from the creation of the BPF maps.
+//! This node's traffic counters. They count from the creation of the BPF maps.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::{StreamExt as _, stream};
 use mesh_common::addr::Mac;
-use serde::{Deserialize, Serialize};
 
-use super::relay::{NodeStreams, StreamRequest};
 use crate::agent::AgentSnapshot;
-use crate::api::metrics::{Counts, ServiceCounts};
-use crate::api::{Replica, types};
-use crate::cluster::rpc::{Code, RpcError, Stream};
+use crate::api::Replica;
+use crate::api::metrics::Counts;
+use crate::api::types::{self, ServiceCounts};
+use crate::cluster::rpc::{Code, RpcError};
 use crate::datapath::Pins;
 use crate::datapath::maps::{Maps, MapsError};
 use crate::datapath::responses::{self, ResponseMap};
 use crate::model::ailment::Sickness;
-use crate::model::id::{NodeId, TaskId};
+use crate::model::id::TaskId;
 use crate::model::task::Task;
 
-/// Timeout per node; a slower node is left out of the result.
-const NODE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of concurrent requests.
-const MAX_IN_FLIGHT: usize = 64;
-/// Size limit of a response.
-const MAX_RESPONSE_BYTES: usize = 4 << 20;
-
-/// A node's counters, by service id.
-#[derive(Debug, Default, Serialize, Deserialize)]
-struct Usage(BTreeMap<String, ServiceCounts>);
-
-/// Streams this node's counters as a single chunk.
-pub(crate) fn counted(pins: Pins) -> Stream<Bytes> {
-    let chunk = async move {
-        match tokio::task::spawn_blocking(move || by_service(&Maps::open(&pins)?)).await {
-            Ok(Ok(services)) => serde_json::to_vec(&Usage(services)).map(Bytes::from).map_err(|error| failed(&error)),
-            Ok(Err(error)) => Err(failed(&error)),
-            Err(error) => Err(failed(&error)),
-        }
-    };
-    stream::once(chunk).boxed()
+/// The counters by service id.
+pub(crate) async fn counted(pins: Pins) -> Result<BTreeMap<String, ServiceCounts>, RpcError> {
+    let counted = tokio::task::spawn_blocking(move || by_service(&Maps::open(&pins)?)).await;
+    counted.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
 }
 
 fn failed(error: &dyn std::error::Error) -> RpcError {
@@ -111,43 +90,4 @@ pub(crate) fn replicas(pins: &Pins, snapshot: &AgentSnapshot) -> Vec<Replica> {
         }
     };
     snapshot.replicas().into_iter().map(replica).collect()
-}
-
-/// Asks nodes; those that do not answer in time are left out.
-pub(crate) async fn request_usage(node_streams: &NodeStreams, nodes: Vec<NodeId>) -> Vec<types::NodeUsage> {
-    let asked = stream::iter(nodes).map(|node| async move {
-        let answered = tokio::time::timeout(NODE_TIMEOUT, one(node_streams, node)).await;
-        match answered {
-            Ok(Some(usage)) => Some(of(node, usage)),
-            Ok(None) | Err(_) => None,
-        }
-    });
-    asked.buffer_unordered(MAX_IN_FLIGHT).filter_map(std::future::ready).collect().await
-}
-
-async fn one(node_streams: &NodeStreams, node: NodeId) -> Option<Usage> {
-    let mut chunks = node_streams.answer(node, &StreamRequest::Usage).await.ok()?;
-    let mut json = Vec::new();
-    while let Some(Ok(chunk)) = chunks.next().await {
-        json.extend_from_slice(&chunk);
-        if json.len() > MAX_RESPONSE_BYTES {
-            return None;
-        }
-    }
-    serde_json::from_slice(&json).ok()
-}
-
-fn of(node: NodeId, usage: Usage) -> types::NodeUsage {
-    let counts = |(service_id, counts): (String, ServiceCounts)| types::ServiceUsage {
-        service_id,
-        flows: counts.flows,
-        packets: counts.packets,
-        bytes: counts.bytes,
-        ..types::ServiceUsage::default()
-    };
-    types::NodeUsage {
-        node_id: node.to_string(),
-        services: usage.0.into_iter().map(counts).collect(),
-        ..types::NodeUsage::default()
-    }
 }

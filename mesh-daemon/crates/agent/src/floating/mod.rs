@@ -27,7 +27,7 @@ use mesh_base::cidr::Cidr;
 use mesh_cluster::gossip;
 use mesh_datapath::floating::{self as host, HostAddresses, Link};
 use mesh_model::assignment::Assignments;
-use mesh_model::floating::{Survey, is_host_of};
+use mesh_model::floating::{AddressProbe, is_host_of};
 use mesh_model::id::NodeId;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -290,14 +290,14 @@ fn link_of(host: &HostAddresses, address: IpAddr, has_hook: bool) -> Result<Link
 /// # Errors
 ///
 /// If the kernel refuses.
-pub async fn survey(address: IpAddr, config: &FloatingConfig) -> io::Result<Survey> {
+pub async fn survey(address: IpAddr, config: &FloatingConfig) -> io::Result<AddressProbe> {
     let has_hook = config.hook.is_some();
     blocking(move || {
         let host = HostAddresses::read()?;
         let link = link_of(&host, address, has_hook).ok();
         let owner = link.as_ref().filter(|_| !has_hook).map(|link| host::resolve(address, link)).transpose()?;
         let owner = owner.flatten().map(mesh_datapath::desired::mac::format);
-        Ok(Survey { can_hold: link.is_some(), is_own: host.is_own(address), owner })
+        Ok(AddressProbe { can_hold: link.is_some(), is_own: host.is_own(address), owner })
     })
     .await
 }

@@ -3,9 +3,10 @@
 use std::io::{self, Read, Write};
 
 use bytes::{Buf as _, Bytes};
+use mesh_cluster::move_messages::Signal;
 use tokio::sync::mpsc;
 
-use super::{MoveError, Signal};
+use super::MoveError;
 
 /// The size of a message with files.
 const CHUNK: usize = 256 << 10;

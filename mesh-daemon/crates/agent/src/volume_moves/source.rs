@@ -4,13 +4,14 @@ use std::io::{self, BufReader, BufWriter, Seek as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use mesh_cluster::move_messages::{Offer, Signal};
 use mesh_model::id::TaskId;
 use mesh_runtime::volume_marks;
 use mesh_transfer::Pass;
 use tempfile::SpooledTempFile;
 
 use super::pipe::{self, out_of_turn};
-use super::{Job, MoveError, Offer, Signal, inode};
+use super::{Job, MoveError, inode};
 
 /// A larger manifest goes into a file without a name. A full disk thus stops no move of up to some 10 GB or 100,000 files.
 const MANIFEST_IN_MEMORY: usize = 8 << 20;

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use mesh_base::report::chain;
+use mesh_cluster::move_messages::{Offer, Signal};
 use mesh_images::Credentials;
 use mesh_model::container::MountKind;
 use mesh_model::id::TaskId;
@@ -14,7 +15,7 @@ use mesh_runtime::{Container, DOCKER_SOCKETS, VolumeSpec, volume_marks};
 use nix::fcntl::Flock;
 
 use super::pipe::out_of_turn;
-use super::{Job, MoveError, Offer, Signal, inode};
+use super::{Job, MoveError, inode};
 use crate::ManagerBlobs;
 
 /// The room that must be left afterwards, beside a fiftieth of the volumes' size.

@@ -6,6 +6,7 @@ use axum::response::{IntoResponse, Response};
 use mesh_base::report::chain;
 use mesh_control::{self as control, Code};
 use mesh_images::ImageError;
+use mesh_requests::Refusal;
 use mesh_runtime::RuntimeError;
 
 use super::version::VersionError;
@@ -190,5 +191,17 @@ fn status_of_rule(error: &control::Error) -> StatusCode {
 impl From<mesh_store::Error> for Error {
     fn from(error: mesh_store::Error) -> Self {
         Self::Control(error.into())
+    }
+}
+
+impl From<Refusal> for Error {
+    fn from(Refusal { status, message }: Refusal) -> Self {
+        Self::Refused { status: StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY), message }
+    }
+}
+
+impl From<Error> for Refusal {
+    fn from(error: Error) -> Self {
+        Self { status: error.status().as_u16(), message: error.to_string() }
     }
 }

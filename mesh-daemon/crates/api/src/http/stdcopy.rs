@@ -9,21 +9,13 @@ use axum::response::Response;
 use bytes::{BufMut as _, BytesMut};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt as _};
+use mesh_requests::logs::Output;
 
 use super::version::{MEDIA_TYPE_OF_STREAMS, Version};
 
 /// An empty frame is sent after this long without output, because only a write distinguishes a disconnected client from a
 /// half-closed one. A TTY stream has no frames, so there the next output detects it.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-
-/// An output stream of a container.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Output {
-    /// Standard output.
-    Stdout,
-    /// Standard error.
-    Stderr,
-}
 
 /// Prepends the header: stream id, three zero bytes, length.
 pub(crate) fn frame(output: Output, payload: &[u8]) -> Bytes {

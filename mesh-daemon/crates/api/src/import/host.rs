@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path as FilePath;
+use std::sync::Arc;
 
 use axum::Json;
 use axum::body::Body;
@@ -12,6 +13,7 @@ use mesh_base::atomic_file;
 use mesh_control::find;
 use mesh_images::{Credentials, Digest};
 use mesh_model::node::Node;
+use mesh_requests::EngineCall;
 use mesh_runtime::{VolumeSpec, volume_marks};
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
@@ -39,11 +41,11 @@ pub(crate) async fn serve(
     mut request: Request<Body>,
 ) -> Result<Response<Body>, Error> {
     let rest = request.uri().path().splitn(6, '/').nth(5).unwrap_or_default().to_owned();
-    if node != "self" {
-        let node = find::<Node>(&*api.view().await?, &node)?.id;
-        return remote_containers::forward(&api, node, &format!("{OWN_PATH}/{rest}"), request).await;
-    }
+    let other = if node == "self" { None } else { Some(find::<Node>(&*api.view().await?, &node)?.id) };
     if let Some(path) = rest.strip_prefix("docker/") {
+        if let Some(other) = other {
+            return remote_containers::forward(&api, other, &format!("{OWN_PATH}/{rest}"), request).await;
+        }
         uri::set_path(&mut request, &format!("/{path}"))?;
         return to_engine(&api, request).await;
     }
@@ -51,10 +53,23 @@ pub(crate) async fn serve(
         return Err(Error::NoPage);
     }
     let step = body::parse(&body::read(request.into_body()).await?)?;
-    // A step goes on if its client is lost, so that the next one waits for it.
+    let answer = match other {
+        Some(other) => api.nodes().import_step(other, step).await.map_err(|error| Error::unavailable(error.text))??,
+        None => run_step(api, step).await?,
+    };
+    Ok(Json(answer).into_response())
+}
+
+/// A step goes on if its client is lost, so that the next one waits for it.
+pub(crate) async fn run_step(api: Arc<ApiContext>, step: HostStep) -> Result<HostAnswer, Error> {
     let (tasks, ended) = (api.tasks.clone(), |_| Error::internal("the step was cut off"));
-    let answer = tasks.spawn(async move { take_step(&api, step).await }).await.map_err(ended)?;
-    Ok(Json(answer?).into_response())
+    tasks.spawn(async move { take_step(&api, step).await }).await.map_err(ended)?
+}
+
+/// Calls this host's Docker Engine for the leader, which limits the time.
+pub(crate) async fn call_engine(api: &ApiContext, call: EngineCall) -> Result<serde_json::Value, Error> {
+    let method = if call.posted.is_some() { Method::POST } else { Method::GET };
+    decode(send(api, method, &call.path, call.posted.unwrap_or_default()).await?).await
 }
 
 /// Without a version in its path, the engine answers in its newest.

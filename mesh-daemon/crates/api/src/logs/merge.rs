@@ -95,7 +95,7 @@ async fn lines_come_in_order_of_time_and_a_silent_task_holds_them_up_only_once()
         stream::iter(seconds).then(move |second| async move {
             tokio::time::sleep(Duration::from_secs(pause)).await;
             let at = Timestamp::from_second(*second).unwrap();
-            Some(LogLine { at, output: crate::http::stdcopy::Output::Stdout, bytes: "".into() })
+            Some(LogLine { at, output: mesh_requests::logs::Output::Stdout, bytes: "".into() })
         })
     };
     let (mut merge, begun) = (Merge::default(), Instant::now());

@@ -10,9 +10,9 @@ use jiff::SignedDuration;
 use mesh_model::id::TaskId;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
+use mesh_requests::logs::Output;
 
 use super::merge::Source;
-use crate::http::stdcopy::Output;
 use crate::{ApiContext, LogLine, LogOptions};
 
 /// Delay before reopening a broken log stream.

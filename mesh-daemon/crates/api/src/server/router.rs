@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
-use axum::http::{HeaderName, HeaderValue, Request, Response};
+use axum::http::{HeaderName, HeaderValue, Method, Request, Response};
 use axum::response::IntoResponse as _;
 use axum::routing::{delete, get, post};
 use mesh_model::firewall::Direction::{Egress, Ingress};
@@ -20,7 +20,7 @@ use crate::local::{containers, engine, images, volumes};
 use crate::status::{auth, doctor, events, explain, flows, metrics, system, usage};
 use crate::swarm::{
     backup, deployments, firewall, floating, membership, networks, node_volumes, nodes, pushed_images, revisions,
-    secrets_configs, services, tasks, volume_moves, volume_survey,
+    secrets_configs, services, tasks, volume_moves,
 };
 use crate::{Api, ApiContext, LocalNodeState, audit, import, logs};
 
@@ -128,7 +128,6 @@ fn diagnosis_routes() -> Router<Arc<ApiContext>> {
         .route("/mesh/flows", get(flows::list))
         .route("/mesh/names", get(flows::names))
         .route("/mesh/usage", get(usage::list))
-        .route("/mesh/node/load", get(usage::own_load))
 }
 
 fn node_routes() -> Router<Arc<ApiContext>> {
@@ -140,8 +139,6 @@ fn node_routes() -> Router<Arc<ApiContext>> {
         .route("/health", get(system::health))
         .route("/metrics", get(metrics::text))
         .route("/mesh/audit", get(audit::list))
-        .route("/mesh/node/volumes", get(node_volumes::own))
-        .route("/mesh/node/copies", get(volume_survey::own))
         .route("/auth", post(auth::login))
         .route("/system/df", get(system::disk_usage))
         .route("/distribution/{*rest}", get(system::distribution))
@@ -216,12 +213,10 @@ pub(crate) async fn answer_manager(api: &Api, mut request: Request<Body>) -> Res
     let mut response = match cut_version(&mut request) {
         Err(error) => error.into_response(),
         Ok(()) if remote_containers::is_of_containers(request.uri().path()) => handle_locally(api, request).await,
-        Ok(()) if node_volumes::is_relayed(request.method(), request.uri().path()) => {
+        Ok(()) if request.method() == Method::DELETE && request.uri().path().starts_with("/volumes/") => {
             handle_locally(api, request).await
         }
-        Ok(()) if images::is_inspection(&request) || request.uri().path() == usage::LOAD_PATH => {
-            handle_locally(api, request).await
-        }
+        Ok(()) if images::is_inspection(&request) => handle_locally(api, request).await,
         Ok(()) if request.uri().path().starts_with(import::host::OWN_PATH) => handle_locally(api, request).await,
         Ok(()) => Error::NoPage.into_response(),
     };

@@ -8,11 +8,9 @@ use mesh_base::finding::Finding;
 use mesh_diagnosis::doctor;
 use mesh_volume::Survey;
 
-use super::evidence::{flows, gather};
 use crate::ApiContext;
 use crate::http::error::Error;
 use crate::http::stale::is_stale;
-use crate::swarm::volume_survey::survey;
 
 pub(crate) async fn findings(State(api): State<Arc<ApiContext>>) -> Result<Json<Vec<Finding>>, Error> {
     let (findings, of_volumes, of_images, of_services) = tokio::join!(
@@ -31,7 +29,8 @@ pub(crate) async fn findings(State(api): State<Arc<ApiContext>>) -> Result<Json<
 async fn of_volumes(api: &ApiContext) -> Vec<Finding> {
     let Ok(view) = api.store().map(|store| store.view()) else { return Vec::new() };
     let question = doctor::volumes::question(&view);
-    let found = if question.prefixes.is_empty() { Survey::default() } else { survey(api, &question).await };
+    let found =
+        if question.prefixes.is_empty() { Survey::default() } else { api.nodes().survey(&view, &question).await };
     doctor::volumes::findings(&view, &found)
 }
 
@@ -43,6 +42,7 @@ async fn of_services(api: &ApiContext) -> Vec<Finding> {
     }
     let witnesses = doctor::services::witnesses(&view);
     let senders = witnesses.senders.clone();
-    let (recent, ever) = tokio::join!(gather(api, witnesses), flows(api, senders, None));
+    let nodes = api.nodes();
+    let (recent, ever) = tokio::join!(nodes.gather(witnesses), nodes.summed_flows(senders, None));
     doctor::services::findings(&view, recent, ever, api.node.now())
 }

@@ -7,7 +7,6 @@ use axum::extract::State;
 use mesh_base::finding::Finding;
 use mesh_diagnosis::explain::Connection;
 
-use super::evidence::{gather, inspect};
 use crate::ApiContext;
 use crate::http::error::Error;
 use crate::http::query::Params;
@@ -17,8 +16,8 @@ pub(crate) async fn findings(State(api): State<Arc<ApiContext>>, params: Params)
     let view = api.view().await?;
     let (from, to) = (params.get("from").unwrap_or_default(), params.get("to").unwrap_or_default());
     let connection = Connection::new(&view, from, to, params.get("port"))?;
-    let on_node = inspect(&api, connection.called_nodes()).await;
+    let on_node = api.nodes().inspections(connection.called_nodes()).await;
     let course = connection.follow(&on_node);
-    let evidence = gather(&api, course.witnesses()).await;
+    let evidence = api.nodes().gather(course.witnesses()).await;
     Ok(Json(course.findings(&evidence, problems::all(&api, &view), api.node.now())))
 }

@@ -6,7 +6,6 @@ use axum::Json;
 use axum::extract::State;
 use mesh_diagnosis::MAX_SECONDS;
 
-use super::evidence;
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::{ApiContext, types};
@@ -18,7 +17,7 @@ pub(crate) async fn list(State(api): State<Arc<ApiContext>>, params: Params) -> 
         seconds.ok_or_else(|| Error::bad(format!("seconds must be from 1 to {MAX_SECONDS}, not {text:?}")))
     });
     let (seconds, view) = (seconds.transpose()?, api.store()?.view());
-    Ok(Json(evidence::flows(&api, view.nodes().iter().cloned().collect(), seconds).await))
+    Ok(Json(api.nodes().summed_flows(view.nodes().iter().cloned().collect(), seconds).await))
 }
 
 pub(crate) async fn names(State(api): State<Arc<ApiContext>>) -> Json<types::Names> {

@@ -15,14 +15,13 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
-use serde::{Deserialize, Serialize};
 
 use crate::backend::Replica;
 use crate::http::error::{Error, runtime_error};
 use crate::http::stale::is_stale;
 use crate::local::containers::summary;
 use crate::swarm::problems;
-use crate::types::{Clients, Load, word};
+use crate::types::{Clients, Load, ServiceCounts, word};
 use crate::{ApiContext, convert};
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -42,22 +41,6 @@ pub struct Counts {
     pub map_usage: Vec<(&'static str, usize, u32)>,
     /// DNS queries by outcome, since the daemon started.
     pub dns_queries: Vec<(&'static str, u64)>,
-}
-
-/// Traffic of one service on this node. Nodes report it to managers, which may run another version.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ServiceCounts {
-    /// Packets received for the service.
-    pub packets: u64,
-    /// Bytes received, including link-layer headers.
-    pub bytes: u64,
-    /// Reply packets from tasks to clients.
-    pub replies: u64,
-    /// Bytes of the reply packets.
-    pub reply_bytes: u64,
-    /// Flows delivered to tasks.
-    pub flows: u64,
 }
 
 /// The values of one scrape.

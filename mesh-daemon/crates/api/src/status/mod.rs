@@ -3,7 +3,6 @@
 pub(crate) mod auth;
 pub(crate) mod doctor;
 pub(crate) mod events;
-pub(crate) mod evidence;
 pub(crate) mod explain;
 pub(crate) mod flows;
 pub mod metrics;

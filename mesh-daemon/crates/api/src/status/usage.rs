@@ -16,13 +16,10 @@ use crate::ApiContext;
 use crate::backend::Replica;
 use crate::http::error::{Error, runtime_error};
 use crate::http::query::Params;
-use crate::swarm::node_volumes::ask;
 use crate::types::{Load, NodeUsage};
 
 type Api = State<Arc<ApiContext>>;
 
-/// Where a node serves its own load.
-pub(crate) const LOAD_PATH: &str = "/mesh/node/load";
 /// The time for the containers of a node. A node has twice that. What is late is left out.
 const STATS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The nodes, and the containers of one, that are asked at a time.
@@ -31,9 +28,8 @@ const MAX_IN_FLIGHT: usize = 32;
 const TICK_NS: u64 = 10_000_000;
 
 pub(crate) async fn list(State(api): Api, params: Params) -> Result<Json<Vec<NodeUsage>>, Error> {
-    // Return the usual error if this node is not a manager.
-    api.store()?;
-    let (mut nodes, api) = (api.peers.usage().await?, &api);
+    let (view, swarm) = (api.store()?.view(), &api.nodes());
+    let mut nodes = swarm.usage(&view).await;
     if let Some(service) = params.get("service") {
         let (view, service) = (api.view().await?, service.parse().map_err(|_| Error::bad("service must be an id"))?);
         let hosts = BTreeSet::from_iter(view.tasks().by_key(Key::Service(service)).filter_map(|task| task.node_id));
@@ -43,18 +39,17 @@ pub(crate) async fn list(State(api): Api, params: Params) -> Result<Json<Vec<Nod
         return Ok(Json(nodes));
     }
     let loaded = stream::iter(nodes).map(|node| async move {
-        let asked =
-            async { timeout(2 * STATS_TIMEOUT, ask(api, node.node_id.parse().ok()?, LOAD_PATH)).await.ok()?.ok() };
+        let asked = async { timeout(2 * STATS_TIMEOUT, swarm.loads(node.node_id.parse().ok()?)).await.ok()?.ok() };
         NodeUsage { loads: asked.await.unwrap_or_default(), ..node }
     });
     Ok(Json(loaded.buffer_unordered(MAX_IN_FLIGHT).collect().await))
 }
 
-pub(crate) async fn own_load(State(api): Api) -> Result<Json<BTreeMap<String, Load>>, Error> {
+pub(crate) async fn own_loads(api: &ApiContext) -> Result<BTreeMap<String, Load>, Error> {
     let containers = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
-    let mut loads = of_tasks(&api, containers, &api.diagnostics.replicas().await?).await;
+    let mut loads = of_tasks(api, containers, &api.diagnostics.replicas().await?).await;
     loads.extend(of_host().await.map(|load| (String::new(), load)));
-    Ok(Json(loads))
+    Ok(loads)
 }
 
 /// The loads of the running tasks by their ids. Those of `replicas` are completed.

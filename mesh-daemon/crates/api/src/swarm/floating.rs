@@ -20,7 +20,7 @@ use crate::http::error::Error;
 use crate::{ApiContext, LocalNodeState, types};
 
 /// The eligible nodes that are asked about a new address.
-const MAX_SURVEYED: usize = 64;
+const MAX_PROBED: usize = 64;
 /// How long `add` waits for a holder.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -110,22 +110,24 @@ async fn check(api: &ApiContext, view: &Tables, wanted: &FloatingAddress, is_new
     if eligible.is_empty() {
         return Err(Error::bad(format!("no node meets the constraints {}", wanted.constraints.join(", "))));
     }
-    let ready: Vec<_> =
-        eligible.iter().filter(|node| node.status.state == NodeState::Ready).take(MAX_SURVEYED).collect();
-    let surveys = join_all(ready.iter().map(|node| api.ingress.survey(node.id, address))).await;
+    let ready: Vec<_> = eligible.iter().filter(|node| node.status.state == NodeState::Ready).take(MAX_PROBED).collect();
+    let nodes = api.nodes();
+    let probes = join_all(ready.iter().map(|node| nodes.probe_address(node.id, address))).await;
     let (mut able, mut unable, mut silence) = (Vec::new(), Vec::new(), None);
-    for (node, survey) in ready.into_iter().zip(surveys) {
-        let Ok(survey) = survey.map_err(|error| silence = Some(error)) else { continue };
-        if survey.is_own {
+    for (node, probe) in ready.into_iter().zip(probes) {
+        let unanswered =
+            |why| Error::unavailable(format!("node {} has not said whether it can hold {address}: {why}", node.id));
+        let Ok(probe) = probe.map_err(|error| silence = Some(unanswered(error.text))) else { continue };
+        if probe.is_own {
             return Err(of_node(node));
         }
-        if let Some(mac) = survey.owner.filter(|_| is_new) {
+        if let Some(mac) = probe.owner.filter(|_| is_new) {
             return Err(Error::bad(format!(
                 "{address} is in use: {mac} answers for it on the link of node {}",
                 node.name()
             )));
         }
-        if survey.can_hold { &mut able } else { &mut unable }.push(node.name());
+        if probe.can_hold { &mut able } else { &mut unable }.push(node.name());
     }
     let mut warnings = Vec::new();
     match (able.as_slice(), unable.join(", ")) {

@@ -16,4 +16,3 @@ pub(crate) mod secrets_configs;
 pub(crate) mod services;
 pub(crate) mod tasks;
 pub(crate) mod volume_moves;
-pub(crate) mod volume_survey;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
-use axum::http::{Method, Request, Response, StatusCode};
+use axum::http::{Request, Response};
 use axum::response::IntoResponse as _;
 use futures_util::{StreamExt as _, stream};
 use mesh_control::find;
@@ -17,7 +17,6 @@ use mesh_store::{Key, Tables};
 use mesh_volume::{Registry, VolumeState};
 use tokio::time::{Instant, timeout_at};
 
-use crate::http::body;
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::local::{engine, remote_containers, volume_guard, volumes};
@@ -25,22 +24,11 @@ use crate::{ApiContext, types};
 
 type Api = State<Arc<ApiContext>>;
 
-/// Where a node serves its own volumes.
-const OWN_PATH: &str = "/mesh/node/volumes";
-/// Where a node serves its own copies, for a survey.
-pub(super) const COPIES_PATH: &str = "/mesh/node/copies";
 /// The time for one node, which measures for up to five seconds, and for all nodes. A node that is late gets an error.
 const NODE_TIMEOUT: Duration = Duration::from_secs(15);
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Nodes that are asked at a time.
-pub(super) const MAX_IN_FLIGHT: usize = 64;
-/// Size limit of a node's response: about 30,000 volumes.
-const MAX_RESPONSE_BYTES: usize = 16 << 20;
-
-/// Whether a manager may send this request to a node.
-pub(crate) fn is_relayed(method: &Method, path: &str) -> bool {
-    [OWN_PATH, COPIES_PATH].contains(&path) || (method == Method::DELETE && path.starts_with("/volumes/"))
-}
+const MAX_IN_FLIGHT: usize = 64;
 
 /// Lists the volumes of all nodes, or of the one in the parameter `node`. Only `self` works without a manager. With `recorded`, no node
 /// is asked.
@@ -122,30 +110,13 @@ async fn of_nodes(api: &ApiContext, view: &Tables, nodes: Vec<Arc<Node>>, is_ask
 async fn of_node(api: &ApiContext, node: &Node, is_asked: bool) -> Result<Vec<types::Volume>, Error> {
     match other_node(api, node)? {
         _ if !is_asked => Ok(Vec::new()),
-        Some(other) => ask(api, other, OWN_PATH).await,
+        Some(other) => api.nodes().volumes(other).await.map_err(|error| Error::unavailable(error.text)),
         None => own_volumes(api).await,
     }
 }
 
-/// Gets a document from another node.
-pub(crate) async fn ask<T: serde::de::DeserializeOwned>(
-    api: &ApiContext,
-    node: NodeId,
-    path: &str,
-) -> Result<T, Error> {
-    let answer = remote_containers::forward(api, node, path, Request::new(Body::empty())).await?;
-    let status = answer.status();
-    let bytes = body::read_up_to(answer.into_body(), MAX_RESPONSE_BYTES).await?;
-    if status.is_success() { body::parse(&bytes) } else { Err(refusal(status, &bytes)) }
-}
-
-/// The volumes of this node.
-pub(crate) async fn own(State(api): Api) -> Result<Json<Vec<types::Volume>>, Error> {
-    own_volumes(&api).await.map(Json)
-}
-
-/// The embedded runtime measures nothing if it has no volume.
-async fn own_volumes(api: &ApiContext) -> Result<Vec<types::Volume>, Error> {
+/// The volumes of this node. The embedded runtime measures nothing if it has none.
+pub(crate) async fn own_volumes(api: &ApiContext) -> Result<Vec<types::Volume>, Error> {
     match api.containers.engine() {
         Some(_) => engine_volumes(api).await,
         None if volumes::all(api).await?.is_empty() => Ok(Vec::new()),
@@ -209,10 +180,4 @@ fn other_node(api: &ApiContext, node: &Node) -> Result<Option<NodeId>, Error> {
         NodeState::Down => Err(Error::unavailable("the node is down")),
         NodeState::Unknown | NodeState::Ready | NodeState::Disconnected => Ok(Some(node.id)),
     }
-}
-
-/// The error in a node's response.
-fn refusal(status: StatusCode, body: &[u8]) -> Error {
-    let message = body::parse::<types::ErrorBody>(body).map_or_else(|_| status.to_string(), |error| error.message);
-    Error::Refused { status, message }
 }

@@ -10,6 +10,7 @@ use mesh_control::find;
 use mesh_model::cluster::Cluster;
 use mesh_model::id::NodeId;
 use mesh_model::node::{Availability, Node, NodeState, Reachability, Role};
+use mesh_runtime::volume_marks;
 use mesh_store::{self as store, Tx};
 
 use super::json_cache::Json;
@@ -77,7 +78,7 @@ pub(crate) async fn drain(State(api): Api, params: Params) -> Result<axum::Json<
     }
     let request =
         DrainRequest { timeout: Duration::from_secs(seconds), is_forced: params.get("force") == Some("true") };
-    let copies = super::volume_survey::own_copies(&api, "").await.unwrap_or_default();
+    let copies = volume_marks::copies(&api.runtime(), |_| true).await.unwrap_or_default();
     let volumes =
         copies.into_iter().filter(|it| it.has_files && it.tasks().next().is_some()).map(|it| it.name).collect();
     let left = api.membership.drain(Some(request)).await?;

@@ -15,7 +15,6 @@ use mesh_model::volume_move::{MovePhase, VolumeMove};
 use mesh_store::Tables;
 use mesh_volume::{Change, Question, Registry, Slot};
 
-use super::volume_survey::survey;
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::http::stale;
@@ -69,7 +68,8 @@ async fn source(api: &ApiContext, view: &Tables, name: &str) -> Result<NodeId, E
         Vec::from_iter(named.filter(|it| registry.current_claims(it).next().is_some()).map(|it| it.node))
     };
     if nodes.is_empty() {
-        let found = survey(api, &Question { prefixes: [name.to_owned()].into(), homes: Vec::new() }).await;
+        let question = Question { prefixes: [name.to_owned()].into(), homes: Vec::new() };
+        let found = api.nodes().survey(&api.store()?.view(), &question).await;
         let has_it = found.copies.iter().filter(|(_, all)| all.iter().any(|it| it.name == name && it.has_files));
         nodes.extend(has_it.map(|(node, _)| *node));
     }
@@ -121,7 +121,8 @@ pub(crate) async fn choose(
             .ok_or_else(|| Error::precondition(format!("{name}.{number} has no volume that ties it to a node")))
     };
     let slot = slot_in(&view)?;
-    let found = survey(&api, &Question { prefixes: slot.volumes().cloned().collect(), homes: Vec::new() }).await;
+    let question = Question { prefixes: slot.volumes().cloned().collect(), homes: Vec::new() };
+    let found = api.nodes().survey(&api.store()?.view(), &question).await;
     api.update(|tx| {
         let mut registry = Registry::new(tx);
         let stopped = registry.choose_node(&slot_in(tx)?, &node, &found).map_err(Error::precondition)?;

@@ -213,7 +213,7 @@ fn output_stream(
     id: String,
     output: BoxStream<'static, io::Result<Output>>,
     exit: BoxFuture<'static, Result<i32, RuntimeError>>,
-) -> impl Stream<Item = io::Result<(framing::Output, Bytes)>> + Send + 'static {
+) -> impl Stream<Item = io::Result<(crate::Output, Bytes)>> + Send + 'static {
     let (ended, over) = oneshot::channel::<()>();
     let tasks = api.tasks.clone();
     // A separate task, so that a slow client does not delay the exit code.

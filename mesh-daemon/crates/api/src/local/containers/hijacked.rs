@@ -123,7 +123,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_client_receives_the_last_output_and_eof() {
         let (here, mut there) = tokio::io::duplex(1 << 10);
-        let last = futures_util::stream::iter([Ok((framing::Output::Stdout, Bytes::from_static(b"bye")))]);
+        let last = futures_util::stream::iter([Ok((crate::Output::Stdout, Bytes::from_static(b"bye")))]);
         copy_streams(here, None, &mut framing::framed(last, false), None).await;
         let mut all = Vec::new();
         there.read_to_end(&mut all).await.unwrap();

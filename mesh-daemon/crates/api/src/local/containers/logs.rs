@@ -7,13 +7,13 @@ use axum::extract::{Extension, Path, State as AxumState};
 use axum::http::StatusCode;
 use axum::response::Response;
 use futures_util::StreamExt as _;
+use mesh_requests::logs::Output;
 use mesh_runtime::{LogLine, LogQuery, Stream};
 
 use super::{Api, find};
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::http::stdcopy as framing;
-use crate::http::stdcopy::Output;
 use crate::http::version::Version;
 use crate::{LogOptions, logs as swarm_logs, runtime_error};
 

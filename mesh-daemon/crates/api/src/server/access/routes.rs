@@ -106,7 +106,6 @@ const ROUTES: &[(&str, &str, Rule)] = &[
     // Its log quotes the errors of tasks.
     ("GET /mesh/deployments/*", "deployment.inspect", Closed),
     ("POST /mesh/deployments/*/cancel", "deployment.cancel", Audited),
-    ("GET /mesh/node/load", "service.usage", Closed),
     ("GET /mesh/usage", "service.usage", Open),
     ("GET /mesh/flows", "flow.list", Open),
     ("GET /mesh/names", "system.names", Open),
@@ -171,8 +170,6 @@ const ROUTES: &[(&str, &str, Rule)] = &[
     ("DELETE /volumes/*", "volume.remove", Audited),
     // It makes every node measure its volumes.
     ("GET /mesh/volumes", "volume.list", Closed),
-    ("GET /mesh/node/volumes", "volume.list", Closed),
-    ("GET /mesh/node/copies", "volume.list", Closed),
     ("GET /mesh/import", "import.inspect", Closed),
     ("POST /mesh/import", "import.submit", Audited),
     // The leader polls these two.

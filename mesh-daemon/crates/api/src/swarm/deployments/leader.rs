@@ -17,8 +17,6 @@ use tokio::time::{Instant, interval, sleep};
 
 use crate::ApiContext;
 use crate::http::error::Error;
-use crate::status::evidence::cut_off_warnings;
-use crate::swarm::volume_survey::search;
 
 /// The least time between two looks at a deployment that waits. A large stack gets a tenth of the time at most.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -82,14 +80,19 @@ async fn advance(
 ) -> Result<bool, Error> {
     let Some(mut step) = driver.plan(view, deployment, api.node.now(), elapsed)? else { return Ok(false) };
     let specs = step.changes.iter().filter_map(|it| if let Change::Put(spec, ..) = it { Some(spec) } else { None });
-    let searches = Vec::from_iter(specs.map(|spec| {
-        let id = step.id_of(&spec.name).unwrap_or(ServiceId::from_u128(0));
-        async move { (spec.name.clone(), search(api, id, &spec.clone().with_defaults()).await) }
-    }));
+    let searches =
+        Vec::from_iter(
+            specs.map(|spec| {
+                let id = step.id_of(&spec.name).unwrap_or(ServiceId::from_u128(0));
+                async move {
+                    (spec.name.clone(), api.nodes().survey_for(view, &[(id, &spec.clone().with_defaults())]).await)
+                }
+            }),
+        );
     step.found = join_all(searches).await.into_iter().collect();
     let after =
         api.apply(|tx| step.commit(tx, &|| api.node.random(), api.node.now()).map(|()| Tables::clone(tx))).await?;
     driver.warnings =
-        if step.changes_rules() { cut_off_warnings(api, view, &after, Remedy::File).await } else { Vec::new() };
+        if step.changes_rules() { api.nodes().cut_off_warnings(view, &after, Remedy::File).await } else { Vec::new() };
     Ok(true)
 }

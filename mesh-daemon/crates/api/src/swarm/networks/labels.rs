@@ -10,7 +10,6 @@ use mesh_store::Tables;
 use super::Api;
 use crate::http::body;
 use crate::http::error::Error;
-use crate::status::evidence::cut_off_warnings;
 use crate::types;
 
 pub(crate) async fn change(
@@ -25,6 +24,6 @@ pub(crate) async fn change(
     });
     let (doubts, before, after) = relabel.await?;
     let mut warnings = Vec::from_iter(doubts.into_iter().map(|doubt| format!("WARNING: {doubt}")));
-    warnings.extend(cut_off_warnings(&api, &before, &after, Remedy::Command).await);
+    warnings.extend(api.nodes().cut_off_warnings(&before, &after, Remedy::Command).await);
     Ok(Json(types::Updated { warnings: Some(warnings), ..types::Updated::default() }))
 }

@@ -24,13 +24,11 @@ use mesh_model::service::{Service, ServiceMode};
 use mesh_volume::Survey;
 
 use super::json_cache;
-use super::volume_survey::search;
 use crate::http::body;
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::http::stale::is_stale;
 use crate::local::images::registry_auth;
-use crate::status::evidence::cut_off_warnings;
 use crate::{ApiContext, convert, types};
 
 type Api = State<Arc<ApiContext>>;
@@ -88,7 +86,7 @@ pub(crate) async fn create(
     let view = api.store()?.view();
     let spec = services::complete(&view, spec, api.node.random())?;
     let id = ServiceId::from_u128(api.node.random());
-    let found = search(&api, id, &spec).await;
+    let found = api.nodes().survey_for(&view, &[(id, &spec)]).await;
     let now = api.node.now();
     let warning = api.apply(|tx| services::create(tx, id, &spec, auth.clone(), &found, now)).await?;
     let warnings =
@@ -132,14 +130,14 @@ pub(crate) async fn update(
     let intent = if is_rollback { Intent::RollBack } else { Intent::Replace(purpose) };
     let update = Update::new(&view, &name, version, spec, intent, auth)?;
     let found = match update.surveyed_spec() {
-        Some((id, spec)) => search(&api, id, spec).await,
+        Some(surveyed) => api.nodes().survey_for(&view, &[surveyed]).await,
         None => Survey::default(),
     };
     let now = api.node.now();
     let Updated { notices, rule_change } = api.apply(|tx| update.apply(tx, &found, now)).await?;
     let mut warnings: Vec<_> = warnings(&api, &name).into_iter().chain(notices).collect();
     if let Some(RuleChange { before, after }) = rule_change {
-        warnings.extend(cut_off_warnings(&api, &before, &after, Remedy::Command).await);
+        warnings.extend(api.nodes().cut_off_warnings(&before, &after, Remedy::Command).await);
     }
     let warnings = Some(warnings).filter(|lines| !lines.is_empty());
     Ok(Json(types::Updated { warnings, ..types::Updated::default() }))

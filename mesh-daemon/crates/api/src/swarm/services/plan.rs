@@ -15,9 +15,7 @@ use mesh_store::Tx;
 use super::Api;
 use crate::http::body;
 use crate::http::error::Error;
-use crate::status::evidence::cut_off_warnings;
 use crate::swarm::networks;
-use crate::swarm::volume_survey::search_all;
 use crate::types;
 
 pub(crate) async fn dry_run(State(api): Api, body: Body) -> Result<Json<types::Updated>, Error> {
@@ -31,7 +29,7 @@ pub(crate) async fn dry_run(State(api): Api, body: Body) -> Result<Json<types::U
     };
     let specs = Vec::from_iter(plan.services.into_iter().map(types::ServiceSpec::with_defaults));
     let specs = Vec::from_iter(specs.iter().map(|spec| (id_of(spec), spec)));
-    let found = search_all(&api, &specs).await;
+    let found = api.nodes().survey_for(&before, &specs).await;
     let mut draft = Tx::draft(Arc::clone(&before));
     plan.removed.iter().try_for_each(|id| services::remove(&mut draft, id))?;
     for request in plan.networks {
@@ -43,7 +41,7 @@ pub(crate) async fn dry_run(State(api): Api, body: Body) -> Result<Json<types::U
         }
     }
     let mut warnings = plan::put_services(&before, &mut draft, &specs, &found, api.node.now())?;
-    warnings.extend(cut_off_warnings(&api, &before, &draft, Remedy::File).await);
+    warnings.extend(api.nodes().cut_off_warnings(&before, &draft, Remedy::File).await);
     let mut said = BTreeSet::new();
     warnings.retain(|warning| said.insert(warning.clone()));
     Ok(Json(types::Updated { warnings: Some(warnings), ..types::Updated::default() }))
