@@ -20,6 +20,7 @@ use mesh_daemon::api::{
     RuntimeFacts, types,
 };
 use mesh_daemon::images::Credentials;
+use mesh_daemon::manager::leader::{Term, deployments};
 use mesh_daemon::model::clock::Clock;
 use mesh_daemon::model::cluster::Cluster as ClusterObject;
 use mesh_daemon::model::firewall;
@@ -425,6 +426,30 @@ impl api::Diagnostics for FakeCluster {
     }
 }
 
+/// Runs the leader's real driver of deployments on each store that the fake cluster gets.
+async fn drive_deployments(cluster: Arc<FakeCluster>) {
+    let mut stores = cluster.stores.subscribe();
+    loop {
+        let store = stores.borrow_and_update().clone();
+        let driven = async {
+            if let Some(store) = store {
+                // The node gets its id just after its store.
+                while cluster.local().node_id.is_none() {
+                    tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+                }
+                let (clock, nodes) = (Clock::new(Timestamp::now), api::Peers::nodes(&*cluster));
+                let _ended =
+                    deployments::lead(&Term { number: 1, store, clock, nodes, is_current: Box::new(|| true) }).await;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            () = driven => {}
+            changed = stores.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
 /// A node in memory that serves the Docker API on a socket, in a thread of its own.
 pub struct Served {
     /// The API's backend.
@@ -469,6 +494,7 @@ impl Served {
         runtime.spawn(api::serve(Arc::clone(&api), listener, stop.clone()));
         let following = Arc::clone(&api);
         runtime.spawn(async move { following.follow().await });
+        runtime.spawn(drive_deployments(Arc::clone(&cluster)));
         runtime.spawn(orchestrate::run(Arc::clone(&cluster)));
         drop(_inside);
         Ok(Self { cluster, socket, api, runtime: Some(runtime), stop })

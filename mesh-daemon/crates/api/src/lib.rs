@@ -175,39 +175,14 @@ impl Api {
         self.shared.tasks.wait().await;
     }
 
-    /// Records swarm and container events for `docker events`, starts the containers with `--restart always`, and drives deployments and imports.
+    /// Records swarm and container events for `docker events`, and starts the containers with `--restart always`.
     /// Must run as long as the node does.
     pub async fn follow(&self) {
-        tokio::join!(events::follow(&self.shared), containers::start_with_daemon(&self.shared), self.shared.drive());
+        tokio::join!(events::follow(&self.shared), containers::start_with_daemon(&self.shared));
     }
 }
 
 impl ApiContext {
-    /// Drives deployments and imports whenever this node leads.
-    async fn drive(&self) {
-        let mut stores = self.node.stores();
-        loop {
-            let store = stores.borrow_and_update().clone();
-            let driven = async {
-                if let Some(store) = store {
-                    tokio::join!(
-                        swarm::deployments::leader::drive_all(self, &store),
-                        import::leader::drive_all(self, &store)
-                    );
-                }
-                std::future::pending().await
-            };
-            tokio::select! {
-                () = driven => {}
-                changed = stores.changed() => if changed.is_err() { return },
-            }
-        }
-    }
-
-    fn leads(&self, view: &mesh_store::Tables) -> bool {
-        self.node.local().node_id.and_then(|id| view.nodes().get(id)?.manager.as_ref()).is_some_and(|it| it.leader)
-    }
-
     /// The way to ask the nodes.
     fn nodes(&self) -> Nodes {
         self.peers.nodes()

@@ -1,4 +1,5 @@
-//! The leader's controllers, which create, allocate and schedule tasks.
+//! All that the leader does. [`leader`] runs each of its duties for a Raft term. The largest duty is that of the controllers, which
+//! create, allocate and schedule tasks.
 //!
 //! [`lead`] watches the store, runs the [`Controllers`] on each change and writes their actions. Writes are fenced by
 //! the Raft term, so a deposed leader changes nothing. Controllers communicate only through the store:
@@ -25,6 +26,7 @@ pub mod autoscaler;
 mod controller;
 pub mod dispatcher;
 mod former_targets;
+pub mod leader;
 pub mod orchestrator;
 pub mod scheduler;
 pub mod standalone;

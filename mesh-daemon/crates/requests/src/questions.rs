@@ -90,7 +90,8 @@ pub struct EngineCall {
 }
 
 /// Why a host or its Docker Engine has refused a step of an import.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("{message}")]
 pub struct Refusal {
     /// The status, as the Docker Engine API has them.
     pub status: u16,

@@ -1,26 +1,17 @@
-//! Runs a manager: Raft, the store, the management port and, on the leader, the controllers.
+//! Runs a manager: Raft, the store, the management port and the runner of the leader's duties.
 
 mod admission;
 pub(crate) mod backups;
 pub(crate) mod divergence;
 pub(crate) mod fencing;
-pub(crate) mod former_hostnames;
-pub(crate) mod handover;
 mod health;
-pub(crate) mod presence;
 pub(crate) mod pushed_images;
 mod resignation;
-pub(crate) mod roles;
-pub(crate) mod rotation;
-pub(crate) mod unregistered;
-mod volume_moves;
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jiff::Timestamp;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -41,24 +32,17 @@ use crate::cluster::rpc::{LeaderRoute, ManagerAddr, Peers, Relays, Server, Servi
 use crate::cluster::trust::{Authority, KeyStore};
 use crate::cluster::{RpcTransport, gossip};
 use crate::images::BlobStore;
-use crate::manager::autoscaler;
-use crate::manager::dispatcher::{Dispatcher, Presence};
+use crate::manager::dispatcher::Dispatcher;
+use crate::manager::leader::Leader;
 use crate::model::clock::Clock;
-use crate::model::cluster::{Cluster, SharedKey};
-use crate::model::id::{NodeId, TaskId};
-use crate::model::payload::Payload;
-use crate::report::chain;
+use crate::model::id::NodeId;
 use crate::requests::{Answers, Nodes};
-use crate::store::{Store, View, conversion};
+use crate::store::{Store, View};
 use crate::supervisor::Supervisor;
 
-/// Rotation interval of gossip and IPsec keys.
-const KEY_ROTATION_INTERVAL: Duration = Duration::from_hours(12);
-/// Keys kept per subsystem.
-const KEYRING_SIZE: usize = 3;
-/// Interval between checks for a due key rotation or backup.
+/// Interval between checks for a due backup.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);
-/// Delay before the leader components restart, and between reads without a quorum.
+/// Delay between reads without a quorum.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A running manager.
@@ -253,106 +237,6 @@ pub(crate) fn check_log_exists(path: &Path) -> Result<(), StorageError> {
     Err(StorageError::Damaged { path: path.to_owned(), what: what.to_owned() })
 }
 
-/// The components that run only on the leader.
-struct Leader {
-    nodes: Nodes,
-    raft: Raft,
-    store: Store,
-    dispatcher: Dispatcher,
-    members: watch::Receiver<Arc<gossip::Members>>,
-    clock: Clock,
-    /// The term in which the dispatcher accepts sessions.
-    leads: watch::Sender<Option<u64>>,
-    /// Hands a view to the node, as [`ManagerEvent::Confirmed`].
-    confirms: mpsc::Sender<View>,
-    supervisor: Supervisor,
-}
-
-impl Leader {
-    /// Starts and stops the components as leadership changes.
-    async fn run(self) {
-        let mut status = self.raft.watch();
-        let mut term = None;
-        let mut duties: JoinSet<()> = JoinSet::new();
-        let this = Arc::new(self);
-        while let Some(now) = status.next().await {
-            if now.leads() == term {
-                continue;
-            }
-            // Stop the previous term's components first.
-            duties.shutdown().await;
-            term = now.leads();
-            if term.is_none() {
-                this.leads.send_replace(None);
-            }
-            if let Some(term) = term {
-                tracing::info!(term, "this manager is now the leader");
-                let duty = Arc::clone(&this);
-                duties.spawn(async move {
-                    // Restarts failed components until the term ends.
-                    let lead = || async {
-                        duty.lead(term).await;
-                        Ok::<_, Infallible>(())
-                    };
-                    loop {
-                        duty.supervisor.supervise("the leader of the swarm", &CancellationToken::new(), lead).await;
-                        tokio::time::sleep(RETRY_DELAY).await;
-                    }
-                });
-            }
-        }
-    }
-
-    async fn lead(&self, term: u64) {
-        // Apply all entries of earlier terms first. Otherwise decisions would use stale state, and a new manager could
-        // be told that it is a worker.
-        let view = match self.store.fresh_view().await {
-            Ok(view) => view,
-            Err(error) => return tracing::warn!(error = chain(&error), "leader failed to catch up with the Raft log"),
-        };
-        if let Err(error) = self.convert(view, term).await {
-            return tracing::warn!(error = chain(&error), "leader failed to convert the state of an earlier version");
-        }
-        let adoption = self.dispatcher.adopt_tasks(term);
-        self.leads.send_replace(Some(term));
-        let ids = Box::new(|| TaskId::random(&mut rand::rng()));
-        let (presence, members) = (watch::Sender::new(Presence::default()), self.members.clone());
-        let ask = |question| {
-            let (nodes, view) = (self.nodes.clone(), self.store.view());
-            async move { nodes.survey(&view, &question).await }
-        };
-        let controllers = async {
-            adoption.await?;
-            crate::manager::lead(&self.store, term, &self.clock, ids, ask).await
-        };
-        let ended = tokio::select! {
-            ended = controllers => ended,
-            ended = self.dispatcher.supervise(term, presence.subscribe()) => ended,
-            ended = autoscaler::lead(&self.store, term, &self.clock, self.dispatcher.loads()) => ended,
-            ended = roles::lead(&self.raft, &self.store, term) => ended,
-            ended = rotation::lead(&self.store, term, &self.clock) => ended,
-            ended = maintain(&self.store, term, &self.clock) => ended,
-            () = handover::lead(&self.raft, &self.dispatcher, &self.leads, term) => Ok(()),
-            () = volume_moves::lead(&self.store, term, &self.nodes) => Ok(()),
-            () = presence::watch(members, &self.store, &presence) => Ok(()),
-        };
-        if let Err(error) = ended {
-            tracing::info!(error = chain(&error), term, "leader components stopped");
-        }
-    }
-
-    /// Converts what an earlier version has stored. The node gets the view first, so that the version can read the backup of this upgrade.
-    async fn convert(&self, view: View, term: u64) -> Result<(), crate::store::Error> {
-        if !conversion::is_due(&view) {
-            return Ok(());
-        }
-        tracing::info!("converting the state of an earlier version");
-        // This fails only while the manager stops.
-        let _stopping = self.confirms.send(view).await;
-        conversion::convert(&self.store, Some(term)).await
-    }
-}
-
 /// Sends a current view at intervals, and whenever the unlock key changes.
 ///
 /// A new manager replays the log from its start. A view from that time would make a stale backup, or seal the keys with an
@@ -379,63 +263,6 @@ async fn confirm_views(store: Store, confirmed: mpsc::Sender<View>) {
         };
         if tokio::time::timeout(MAINTENANCE_INTERVAL, changed).await == Ok(None) {
             return;
-        }
-    }
-}
-
-/// Rotates gossip and IPsec keys when they are due, and drops the images and revisions that have expired.
-async fn maintain(store: &Store, term: u64, clock: &Clock) -> Result<(), crate::store::Error> {
-    loop {
-        let now = clock.now();
-        let done = store.update_fenced(Some(term), |tx| {
-            let Some(cluster) = tx.cluster().cloned() else { return Ok(()) };
-            let Some(keys) = renewed(&cluster.shared_keys, now) else { return Ok(()) };
-            tx.modify::<Cluster>(cluster.id, |cluster| cluster.shared_keys = keys)
-        });
-        match done.await {
-            Err(error @ crate::store::Error::Rejected(crate::store::Rejection::TermEnded { .. })) => return Err(error),
-            Err(error) => tracing::warn!(error = chain(&error), "failed to rotate the network keys"),
-            Ok(()) => {}
-        }
-        if let Err(error) = store.update_fenced(Some(term), |tx| pushed_images::remove_expired(tx, now)).await {
-            tracing::warn!(error = chain(&error), "failed to remove expired images and revisions");
-        }
-        tokio::time::sleep(MAINTENANCE_INTERVAL).await;
-    }
-}
-
-/// Adds a key for each subsystem whose newest is old or missing. None if nothing is due.
-pub(crate) fn renewed(keys: &[SharedKey], now: Timestamp) -> Option<Vec<SharedKey>> {
-    let mut all = Vec::new();
-    let mut is_new = false;
-    for subsystem in [SharedKey::GOSSIP, SharedKey::ESP_PAIRS] {
-        let mut keys: Vec<_> = keys.iter().filter(|key| key.subsystem == subsystem).cloned().collect();
-        let newest = keys.iter().max_by_key(|key| key.generation);
-        let is_fresh = |key: &SharedKey| now.duration_since(key.created_at).unsigned_abs() < KEY_ROTATION_INTERVAL;
-        if !newest.is_some_and(is_fresh) {
-            let (generation, secret) = (newest.map_or(1, |key| key.generation + 1), rand::random::<[u8; 32]>());
-            let key = Payload(secret.to_vec());
-            keys.push(SharedKey { subsystem: subsystem.to_owned(), generation, key, created_at: now });
-            is_new = true;
-        }
-        all.extend(keys.split_off(keys.len().saturating_sub(KEYRING_SIZE)));
-    }
-    is_new.then_some(all)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_ring_gets_a_key_twice_a_day_and_keeps_three() {
-        let mut keys = Vec::new();
-        for (hour, expected) in [(0, &[1][..]), (11, &[1]), (12, &[1, 2]), (24, &[1, 2, 3]), (36, &[2, 3, 4])] {
-            keys = renewed(&keys, Timestamp::from_second(hour * 3600).unwrap()).unwrap_or(keys);
-            for subsystem in [SharedKey::GOSSIP, SharedKey::ESP_PAIRS] {
-                let ring = keys.iter().filter(|key| key.subsystem == subsystem);
-                assert_eq!(Vec::from_iter(ring.map(|key| key.generation)), expected, "{subsystem} at {hour}");
-            }
         }
     }
 }

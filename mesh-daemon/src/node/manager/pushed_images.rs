@@ -7,23 +7,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use jiff::Timestamp;
 
 use crate::agent::{ManagerBlobs, Managers as _};
 use crate::cluster::rpc::{self, Code, RpcError, Stream, async_trait};
 use crate::images::{BlobStore, Digest, ImageError};
 use crate::model::id::NodeId;
 use crate::model::node::Role;
-use crate::model::pushed_image::{PushedImage, pinned_digest};
-use crate::model::revision::Revision;
+use crate::model::pushed_image::pinned_digest;
 use crate::node::address::remotes::Remotes;
 use crate::report::chain;
-use crate::store::{Key, Store, Tables, Tx, retention};
+use crate::store::{Key, Store, Tables, retention};
 
 /// Interval between comparisons of the blobs with the store.
 const SYNC_INTERVAL: Duration = Duration::from_secs(10);
-/// Objects that expire in one transaction; the others follow in the next.
-const MAX_EXPIRED: usize = 50;
 
 /// The blobs of one manager.
 #[derive(Clone)]
@@ -191,11 +187,4 @@ pub(crate) async fn retain(blobs: &Arc<BlobStore>, needed: BTreeSet<Digest>, min
     if let Ok(Err(error)) = tokio::task::spawn_blocking(move || blobs.retain(&needed, min_age)).await {
         tracing::warn!(error = chain(&error), "pushed images: failed to remove a blob");
     }
-}
-
-/// The leader's part: removes the records that have expired.
-pub(crate) fn remove_expired(tx: &mut Tx, now: Timestamp) -> Result<(), crate::store::Error> {
-    let revisions = retention::orphaned_revisions(tx, now);
-    revisions.into_iter().take(MAX_EXPIRED).try_for_each(|id| tx.remove::<Revision>(id))?;
-    retention::expired_images(tx, now).into_iter().take(MAX_EXPIRED).try_for_each(|id| tx.remove::<PushedImage>(id))
 }

@@ -1,4 +1,4 @@
-//! The local manager, and the steps of a [plan](crate::node::membership::plan) that concern it. `manager::roles` is the leader's
+//! The local manager, and the steps of a [plan](crate::node::membership::plan) that concern it. `manager::leader::roles` is the leader's
 //! side of a role change, and has the rules of both.
 
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! Invariants during and after a fault, numbered as in `node::manager::roles`.
+//! Invariants during and after a fault, numbered as in `manager::leader::roles`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! A swarm's control plane in one process, on a virtual clock: the proof of the rules in `manager::roles`.
+//! A swarm's control plane in one process, on a virtual clock: the proof of the rules in `manager::leader::roles`.
 //!
 //! Certificates, TLS, RPC, Raft, roles, sessions and controllers are the daemon's own. A seed draws steps, each a command of an
 //! operator under a fault; `invariants` says what must hold. `MESH_SEED=N` plays one seed, `MESH_SEEDS=N` N seeds.

@@ -11,6 +11,7 @@ use crate::cluster::ca::UnlockKey;
 use crate::cluster::raft::RecoveredState;
 use crate::cluster::rpc;
 use crate::cluster::trust::{self, KeyStore, KeyStoreError};
+use crate::manager::leader::renewed_keys;
 use crate::model::cluster::{Cluster, MANAGEMENT_PORT, RootCa};
 use crate::model::format::FORMAT;
 use crate::model::id::{ClusterId, NetworkId, NodeId};
@@ -22,7 +23,6 @@ use crate::node::address::listen_addr;
 use crate::node::address::remotes::with_port;
 use crate::node::address::settings::{KnownManager, PublishedAt, Settings};
 use crate::node::error::NodeError;
-use crate::node::manager::renewed;
 use crate::node::member::bind_gossip;
 use crate::node::membership::intent::Intent;
 use crate::node::membership::plan::{File, Resignation};
@@ -63,7 +63,7 @@ impl Node {
         cluster.data_path_port = init.data_path_port;
         cluster.subnet_size = init.subnet_size;
         cluster.last_raft_id = FIRST_RAFT_ID;
-        cluster.shared_keys = renewed(&[], context.clock.now()).unwrap_or_default();
+        cluster.shared_keys = renewed_keys(&[], context.clock.now()).unwrap_or_default();
         if !init.default_address_pools.is_empty() {
             cluster.default_address_pools.clone_from(&init.default_address_pools);
         }

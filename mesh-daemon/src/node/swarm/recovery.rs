@@ -11,6 +11,7 @@ use crate::cluster::ca::{self, UnlockKey};
 use crate::cluster::raft::{RaftMember, RecoveredState, Storage, StorageError};
 use crate::cluster::rpc::{Credentials, Peers};
 use crate::cluster::trust::{self, Joined, KeyStore, KeyStoreError};
+use crate::manager::leader::renewed_keys;
 use crate::model::cluster::Cluster;
 use crate::model::id::{ClusterId, NodeId};
 use crate::model::node::{Certificate, ManagerStatus, Node as Object, Reachability, Role};
@@ -19,7 +20,6 @@ use crate::node::address::listen_addr;
 use crate::node::address::settings::{KnownManager, Settings};
 use crate::node::error::{NodeError, blocking};
 use crate::node::manager::fencing::Original;
-use crate::node::manager::renewed;
 use crate::node::member::bind_gossip;
 use crate::node::membership::files::Staging;
 use crate::node::membership::plan::File;
@@ -276,7 +276,7 @@ fn replace_credentials(tx: &mut Tx, now: jiff::Timestamp) -> Result<(), crate::s
         let rotated = ca::rotate_token(&mut root_ca, role);
         rotated.map_err(|error| crate::store::Error::Refused(crate::report::chain(&error)))?;
     }
-    let keys = renewed(&[], now).unwrap_or_default();
+    let keys = renewed_keys(&[], now).unwrap_or_default();
     tx.modify::<Cluster>(id, |cluster| (cluster.root_ca, cluster.shared_keys) = (root_ca, keys))
 }
 
@@ -293,7 +293,7 @@ mod tests {
         let mut before = Cluster::new(ClusterId::from_u128(1));
         ca::rotate_token(&mut before.root_ca, Role::Worker).unwrap();
         ca::rotate_token(&mut before.root_ca, Role::Manager).unwrap();
-        before.shared_keys = renewed(&renewed(&[], now).unwrap(), now + Duration::from_hours(13)).unwrap();
+        before.shared_keys = renewed_keys(&renewed_keys(&[], now).unwrap(), now + Duration::from_hours(13)).unwrap();
         store.update(|tx| tx.create(before.clone())).await.unwrap();
         store.update(|tx| replace_credentials(tx, now)).await.unwrap();
         let after = Arc::clone(store.view().cluster().unwrap());
@@ -302,7 +302,7 @@ mod tests {
             [&tokens.worker, &tokens.manager].map(|token| ca::role_of_token(&after.root_ca, &token.parse().unwrap()))
         };
         assert_eq!((roles(&before), roles(&after)), ([None, None], [Some(Role::Worker), Some(Role::Manager)]));
-        assert_eq!(renewed(&after.shared_keys, now), None, "every subsystem has a key");
+        assert_eq!(renewed_keys(&after.shared_keys, now), None, "every subsystem has a key");
         assert!(after.shared_keys.iter().all(|new| before.shared_keys.iter().all(|old| old.key != new.key)));
     }
 

@@ -106,7 +106,7 @@ async fn call<T: DeserializeOwned>(api: &ApiContext, method: Method, path: &str,
 }
 
 /// The document in a response, or its error. An empty body counts as `null`.
-pub(super) async fn decode<T: DeserializeOwned>(answer: Response<Body>) -> Result<T, Error> {
+async fn decode<T: DeserializeOwned>(answer: Response<Body>) -> Result<T, Error> {
     let (status, bytes) = (answer.status(), body::read_up_to(answer.into_body(), MAX_RESPONSE_BYTES).await?);
     if status.is_success() {
         return body::parse(if bytes.is_empty() { b"null" } else { &bytes });

@@ -1,14 +1,11 @@
-//! `/mesh/import`: takes a Docker swarm over, and gives it back. meshctl plans and prepares, and the [`leader`] moves the groups.
+//! `/mesh/import`: takes a Docker swarm over, and gives it back. meshctl plans and prepares, and the leader moves the groups.
 //! docs/design/import.md has the phases and invariants.
 
-mod docker;
 mod firewall;
 #[cfg(test)]
 mod fuzz;
-mod group;
 mod handover;
 pub(crate) mod host;
-pub(crate) mod leader;
 
 use std::sync::Arc;
 

@@ -1,25 +1,25 @@
 //! The leader's driver of moves of volumes: it has the nodes take their steps, and passes the files from source to target. It decides
 //! nothing about tasks or volumes, which is the controller's part.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
+use mesh_base::report::chain;
+use mesh_cluster::move_messages::{MoveRequest, MoveStep, Signal};
+use mesh_cluster::rpc::Stream;
+use mesh_control::Error;
+use mesh_model::id::{NodeId, VolumeMoveId};
+use mesh_model::node::NodeState;
+use mesh_model::volume_move::{MovePhase, MoveProgress, VolumeMove};
+use mesh_requests::queue;
+use mesh_store::{Kind, WatchEvent};
+use mesh_volume::Registry;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::move_messages::{MoveRequest, MoveStep, Signal};
-use crate::cluster::rpc::Stream;
-use crate::model::id::{NodeId, VolumeMoveId};
-use crate::model::node::NodeState;
-use crate::model::volume_move::{MovePhase, MoveProgress, VolumeMove};
-use crate::report::chain;
-use crate::requests::{Nodes, queue};
-use crate::store::{Error, Kind, Store, WatchEvent};
-use crate::volume::Registry;
+use super::term::{Duty, Next, Term, Wake};
 
 /// A move fails when so many connections have broken.
 const MAX_ATTEMPTS: u32 = 5;
@@ -48,72 +48,66 @@ struct Link {
     up: Stream<Bytes>,
 }
 
+/// The duty to take one move to its end.
+struct Moving(VolumeMoveId);
+
+/// One pass over a move.
 struct Driver<'a> {
-    store: &'a Store,
-    term: u64,
-    nodes: &'a Nodes,
+    term: &'a Term,
     id: VolumeMoveId,
 }
 
-/// Runs until the store closes. The caller drops it when the term ends.
-pub(super) async fn lead(store: &Store, term: u64, nodes: &Nodes) {
-    let ((_, mut watch), mut running, mut ids) = (store.watch(), FuturesUnordered::new(), BTreeSet::new());
-    loop {
-        let view = store.view();
-        let open = view.volume_moves().iter().filter(|it| !it.phase.is_final() && it.phase != MovePhase::Queued);
-        running.extend(open.filter(|it| ids.insert(it.id)).map(|it| Driver { store, term, nodes, id: it.id }.run()));
-        drop(view);
-        loop {
-            tokio::select! {
-                Some(id) = running.next() => drop(ids.remove(&id)),
-                event = watch.next() => match event {
-                    None => return,
-                    Some(WatchEvent::Resync) => break (_, watch) = store.watch(),
-                    Some(WatchEvent::Transaction(it)) if it.events.iter().any(|it| it.object().kind() == Kind::VolumeMove) => break,
-                    Some(WatchEvent::Transaction(_)) => {}
-                },
-            }
+/// Runs until the term ends.
+pub(super) async fn lead(term: &Term) -> Result<(), Error> {
+    let is_open = |planned: &&Arc<VolumeMove>| !planned.phase.is_final() && planned.phase != MovePhase::Queued;
+    term.run_each(
+        &[Kind::VolumeMove],
+        |view| view.volume_moves().iter().filter(is_open).map(|open| open.id).collect(),
+        Moving,
+    )
+    .await
+}
+
+impl Duty for Moving {
+    const NAME: &str = "advance a move of volumes";
+    const WAKE: Wake = Wake { at_change: |kind| kind == Kind::VolumeMove, ..Wake::EACH_MINUTE };
+
+    async fn pass(&mut self, term: &Term) -> Result<Next, Error> {
+        let driver = Driver { term, id: self.0 };
+        let Some(stored) = term.store.view().volume_moves().get(self.0).cloned() else { return Ok(Next::Done) };
+        match stored.phase {
+            MovePhase::Done | MovePhase::Failed => return Ok(Next::Done),
+            // These phases are the controller's.
+            MovePhase::Queued | MovePhase::Installed => return Ok(Next::Wait),
+            MovePhase::Installing => driver.install(&stored).await?,
+            MovePhase::Retiring | MovePhase::Undoing => driver.tidy(&stored).await?,
+            MovePhase::Copying | MovePhase::Copied | MovePhase::Stopping | MovePhase::Syncing => tokio::select! {
+                attempted = driver.attempt() => attempted?,
+                _ = driver.until(|stored| stored.phase > MovePhase::Syncing) => {}
+            },
         }
+        Ok(Next::Again)
     }
 }
 
 impl Driver<'_> {
-    async fn run(self) -> VolumeMoveId {
-        let is_ours = |it: &VolumeMove| !matches!(it.phase, MovePhase::Queued | MovePhase::Installed);
-        while let Some(it) = self.until(is_ours).await.filter(|it| !it.phase.is_final()) {
-            let stored = match it.phase {
-                MovePhase::Installing => self.install(&it).await,
-                MovePhase::Retiring | MovePhase::Undoing => self.tidy(&it).await,
-                _ => tokio::select! {
-                    stored = self.attempt() => stored,
-                    _ = self.until(|it| it.phase > MovePhase::Syncing) => Ok(()),
-                },
-            };
-            if let Err(error) = stored {
-                tracing::info!(id = %self.id, error = chain(&error), "failed to advance a move of volumes; retrying");
-                sleep(RETRY_DELAY).await;
-            }
-        }
-        self.id
-    }
-
     /// The move once it is as wanted. None if it is gone.
     async fn until(&self, is_wanted: impl Fn(&VolumeMove) -> bool) -> Option<Arc<VolumeMove>> {
-        let (_, mut watch) = self.store.watch();
+        let (_, mut watch) = self.term.store.watch();
         loop {
-            let it = self.store.view().volume_moves().get(self.id).cloned();
+            let it = self.term.store.view().volume_moves().get(self.id).cloned();
             if it.as_deref().is_none_or(&is_wanted) {
                 return it;
             }
             if let WatchEvent::Resync = watch.next().await? {
-                (_, watch) = self.store.watch();
+                (_, watch) = self.term.store.watch();
             }
         }
     }
 
     /// Changes the move, unless it has got beyond a phase.
     async fn write(&self, last: MovePhase, change: impl Fn(&mut VolumeMove)) -> Result<VolumeMove, Error> {
-        let write = self.store.update_fenced(Some(self.term), |tx| {
+        let write = self.term.write(|tx| {
             let mut it = VolumeMove::clone(&*tx.find::<VolumeMove>(self.id)?);
             if it.phase <= last {
                 change(&mut it);
@@ -128,7 +122,7 @@ impl Driver<'_> {
     async fn attempt(&self) -> Result<(), Error> {
         self.write(MovePhase::Syncing, |it| it.phase = MovePhase::Copying).await?;
         let is_ready =
-            |id: NodeId| self.store.view().nodes().get(id).is_some_and(|it| it.status.state == NodeState::Ready);
+            |id: NodeId| self.term.store.view().nodes().get(id).is_some_and(|it| it.status.state == NodeState::Ready);
         self.until(|it| is_ready(it.from) && it.to.is_some_and(is_ready)).await;
         let it = self.write(MovePhase::Copying, |it| it.attempt += 1).await?;
         match self.copy(&it).await {
@@ -149,7 +143,7 @@ impl Driver<'_> {
         let Signal::Offered(offers) = source.signal().await? else { return Err(source.out_of_turn()) };
         let (inodes, total_bytes) =
             (Vec::from_iter(offers.iter().map(|it| it.inode)), offers.iter().map(|it| it.size.bytes).sum());
-        let tasks = Registry::new(&self.store.view()).specs(it);
+        let tasks = Registry::new(&self.term.store.view()).specs(it);
         let mut target = self.open(it, it.to, MoveStep::Receive(offers, tasks)).await?;
         loop {
             let message = target.next().await?;
@@ -247,7 +241,7 @@ impl Driver<'_> {
         };
         for (node, step) in steps {
             let is_due = node.is_some_and(|node| {
-                let registry = Registry::new(&self.store.view());
+                let registry = Registry::new(&self.term.store.view());
                 let is_claimed = !registry.slots(&VolumeMove { from: node, ..it.clone() }).is_empty();
                 registry.nodes().get(node).is_some() && !(is_claimed && matches!(step, MoveStep::Retire(_)))
             });
@@ -272,12 +266,12 @@ impl Driver<'_> {
     }
 
     async fn open(&self, it: &VolumeMove, node: Option<NodeId>, step: MoveStep) -> Result<Link, Failure> {
-        let node = node.and_then(|id| self.store.view().nodes().get(id).cloned());
+        let node = node.and_then(|id| self.term.store.view().nodes().get(id).cloned());
         let node = node.ok_or_else(|| Failure::Refused("a node was removed".to_owned()))?;
-        let target = it.to.and_then(|id| Some(self.store.view().nodes().get(id)?.name().to_owned()));
+        let target = it.to.and_then(|id| Some(self.term.store.view().nodes().get(id)?.name().to_owned()));
         let request = MoveRequest { id: it.id, attempt: it.attempt, volumes: it.volumes.clone(), step, target };
         let ((down, messages), name) = (queue(), node.name().to_owned());
-        match self.nodes.move_step(node.id, request, messages).await {
+        match self.term.nodes.move_step(node.id, request, messages).await {
             Ok(up) => Ok(Link { node: name, down, up }),
             Err(error) => Err(Failure::Broken(format!("node {name}: {}", error.text))),
         }

@@ -60,17 +60,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mesh_base::report::chain;
+use mesh_cluster::raft::{Follower, Raft, RaftId, RaftMember, Status};
+use mesh_model::cluster::Cluster;
+use mesh_model::format;
+use mesh_model::id::NodeId;
+use mesh_model::node::{ManagerStatus, Node, Reachability, Role};
+use mesh_store::{Error, Rejection, Store, Tables};
 use tokio::time::Instant;
 
 use super::former_hostnames;
+use super::term::{Duty, Next, Term, Wake};
 use super::unregistered::Unregistered;
-use crate::cluster::raft::{Follower, Raft, RaftId, RaftMember, Status};
-use crate::model::cluster::Cluster;
-use crate::model::format;
-use crate::model::id::NodeId;
-use crate::model::node::{ManagerStatus, Node, Reachability, Role};
-use crate::report::chain;
-use crate::store::{Error, Rejection, Store, Tables};
 
 /// Poll interval without store changes, to notice a learner catching up.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -81,9 +82,47 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Lag in log entries above which a manager is shown as behind and a learner is not promoted.
 const MAX_LAG: u64 = 500;
 
+/// The duty to promote and demote, and to forget nodes and names that nothing uses.
+pub(super) struct Roles<'a> {
+    raft: &'a Raft,
+    silent: BTreeMap<RaftId, Instant>,
+    unregistered: Unregistered,
+    names_checked_at: Instant,
+}
+
+impl<'a> Roles<'a> {
+    pub(super) fn new(raft: &'a Raft) -> Self {
+        Self { raft, silent: BTreeMap::new(), unregistered: Unregistered::default(), names_checked_at: Instant::now() }
+    }
+}
+
+impl Duty for Roles<'_> {
+    const NAME: &'static str = "change the roles of nodes";
+    const WAKE: Wake = Wake { at_change: |_| true, after: POLL_INTERVAL };
+
+    async fn pass(&mut self, term: &Term) -> Result<Next, mesh_control::Error> {
+        let (view, status) = (term.store.view(), self.raft.status());
+        let following = follow(&view, &status, &self.raft.followers(), &mut self.silent, Instant::now());
+        // A step that fails holds up no other.
+        for step in plan(&view, &status, &following) {
+            match execute(self.raft, &term.store, term.number, &step).await {
+                Ok(()) => {}
+                Err(error @ Error::Rejected(Rejection::TermEnded { .. })) => return Err(error.into()),
+                Err(error) => tracing::debug!(error = chain(&error), ?step, "role change failed; retrying"),
+            }
+        }
+        self.unregistered.reap(&term.store, Some(term.number), Instant::now()).await;
+        if self.names_checked_at.elapsed() >= former_hostnames::INTERVAL {
+            self.names_checked_at = Instant::now();
+            former_hostnames::forget_unused(&term.store, Some(term.number)).await;
+        }
+        Ok(Next::Wait)
+    }
+}
+
 /// A manager's replication state, which decides its reachability and its promotion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ReplicationState {
+pub(super) enum ReplicationState {
     /// Briefly unresponsive: its status stays unchanged.
     Unclear,
     /// Unresponsive.
@@ -96,7 +135,7 @@ pub(crate) enum ReplicationState {
 
 /// One step of a role change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum RoleAction {
+pub(super) enum RoleAction {
     /// Completes an interrupted joint consensus.
     FinishJointConsensus,
     /// Allocates a Raft id.
@@ -117,36 +156,6 @@ pub(crate) enum RoleAction {
     SetStatus(NodeId, ManagerStatus),
     /// Raises the cluster's format to one that all nodes read.
     Raise(u32),
-}
-
-/// Runs while this manager leads.
-///
-/// # Errors
-///
-/// If leadership is lost.
-pub(crate) async fn lead(raft: &Raft, store: &Store, term: u64) -> Result<(), Error> {
-    let (_, mut watch) = store.watch();
-    let (mut silent, mut unregistered, mut names_at) = (BTreeMap::new(), Unregistered::default(), Instant::now());
-    loop {
-        let (view, status) = (store.view(), raft.status());
-        let following = follow(&view, &status, &raft.followers(), &mut silent, Instant::now());
-        for step in plan(&view, &status, &following) {
-            if let Err(error) = execute(raft, store, term, &step).await {
-                if matches!(error, Error::Rejected(Rejection::TermEnded { .. })) {
-                    return Err(error);
-                }
-                tracing::debug!(error = chain(&error), ?step, "role change failed; retrying");
-            }
-        }
-        unregistered.reap(store, Some(term), Instant::now()).await;
-        if names_at.elapsed() >= former_hostnames::INTERVAL {
-            names_at = Instant::now();
-            former_hostnames::forget_unused(store, Some(term)).await;
-        }
-        // Plan again on a change or a timeout.
-        let _noticed = tokio::time::timeout(POLL_INTERVAL, watch.next()).await;
-        while watch.try_next().is_some() {}
-    }
 }
 
 /// The replication state of each manager. `silent` records since when each unresponsive one has been so.
@@ -178,7 +187,7 @@ fn follow(
 }
 
 /// Compares the desired roles with the Raft membership.
-pub(crate) fn plan(view: &Tables, status: &Status, following: &BTreeMap<RaftId, ReplicationState>) -> Vec<RoleAction> {
+pub(super) fn plan(view: &Tables, status: &Status, following: &BTreeMap<RaftId, ReplicationState>) -> Vec<RoleAction> {
     let mut actions = Vec::from_iter(status.is_changing.then_some(RoleAction::FinishJointConsensus));
     for node in view.nodes().iter() {
         match (node.spec.role, &node.manager) {
@@ -317,9 +326,9 @@ mod tests {
     use jiff::Timestamp;
 
     use super::*;
-    use crate::model::clock::Clock;
-    use crate::model::id::NodeId;
-    use crate::store::{Store, View};
+    use mesh_model::clock::Clock;
+    use mesh_model::id::NodeId;
+    use mesh_store::{Store, View};
 
     fn member(id: u64) -> RaftMember {
         let last = u8::try_from(id).unwrap();

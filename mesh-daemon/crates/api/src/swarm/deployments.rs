@@ -1,8 +1,4 @@
-//! `/mesh/deployments`: clients submit, watch and cancel the deployments that the [`leader`] drives.
-
-pub(crate) mod leader;
-#[cfg(test)]
-mod simulation;
+//! `/mesh/deployments`: clients submit, watch and cancel the deployments that the leader drives.
 
 use std::sync::Arc;
 

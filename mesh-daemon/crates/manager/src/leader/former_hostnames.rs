@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use crate::model::node::Node;
-use crate::model::task::TaskSpec;
-use crate::report::chain;
-use crate::store::{Store, Tables};
+use mesh_base::report::chain;
+use mesh_model::node::Node;
+use mesh_model::task::TaskSpec;
+use mesh_store::{Store, Tables};
 
 /// The time between two calls of [`forget_unused`], which reads all services while a node has a former name.
-pub(crate) const INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const INTERVAL: Duration = Duration::from_secs(5);
 
 /// A rollback may need it too, unless it is another host's by now. So does a task that its update has not replaced yet.
 fn is_used(view: &Tables, hostname: &str) -> bool {
@@ -21,7 +21,7 @@ fn is_used(view: &Tables, hostname: &str) -> bool {
 }
 
 /// The next call retries a failure.
-pub(crate) async fn forget_unused(store: &Store, term: Option<u64>) {
+pub(super) async fn forget_unused(store: &Store, term: Option<u64>) {
     let view = store.view();
     for node in view.nodes().iter() {
         for name in node.former_hostnames.iter().filter(|name| !is_used(&view, name)) {

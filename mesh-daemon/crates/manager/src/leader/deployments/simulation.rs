@@ -4,39 +4,42 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use jiff::Timestamp;
+use mesh_api_types::{DeploymentState, ServiceState};
 use mesh_base::access_rule::ALLOW_LABEL;
 use mesh_base::finding::Level;
 use mesh_control::deployments::step::Driver;
 use mesh_control::{Error, deployments};
 use mesh_diagnosis::Examined;
-use mesh_manager::Controllers;
 use mesh_model::clock::Clock;
 use mesh_model::cluster::{Cluster, Recovery};
 use mesh_model::deployment::DeploymentPart;
 use mesh_model::id::{ClusterId, DeploymentId, DeploymentPartId, NetworkId, NodeId, TaskId};
+use mesh_model::meta::Version;
 use mesh_model::network::Network;
 use mesh_model::node::{Node, NodeState, Role};
 use mesh_model::reason::Reason;
 use mesh_model::service::STACK_LABEL;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
-use mesh_store::{Store, Tx};
+use mesh_store::{Pending, Proposal, ProposeError, Proposer, Rejection, Replica, Store, Tx};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, from_value, json};
 
-use crate::types::{DeploymentState, ServiceState};
+use crate::Controllers;
+use crate::leader::Term;
 
 const SEEDS: u64 = 60;
 
 struct Swarm {
     store: Store,
+    raft: Arc<FakeRaft>,
     seconds: Arc<AtomicI64>,
     random: RefCell<StdRng>,
     controllers: Controllers,
@@ -45,6 +48,27 @@ struct Swarm {
     /// The tasks of the migration by image, and the images whose migration is complete.
     runs: BTreeMap<String, BTreeSet<TaskId>>,
     migrated: BTreeSet<String>,
+}
+
+/// Commits at once, and refuses what is fenced to another term, as Raft does.
+struct FakeRaft {
+    replica: Replica,
+    term: AtomicU64,
+}
+
+impl Proposer for FakeRaft {
+    fn propose(&self, proposal: Proposal) -> Pending<'_, Result<Version, ProposeError>> {
+        Box::pin(async move {
+            match proposal.fence.filter(|term| *term != self.term.load(Relaxed)) {
+                Some(term) => Err(Rejection::TermEnded { term }.into()),
+                None => Ok(self.replica.apply(&proposal)?),
+            }
+        })
+    }
+
+    fn barrier(&self) -> Pending<'_, Result<(), ProposeError>> {
+        Box::pin(async { Ok(()) })
+    }
 }
 
 /// A database, a migration, and two clients of which one waits for it. The seed renames them, moves a port, and breaks one service.
@@ -75,10 +99,13 @@ impl Swarm {
     fn new(seed: u64) -> Self {
         let (seconds, mut ids) = (Arc::new(AtomicI64::new(1)), 1..);
         let clock = Arc::clone(&seconds);
-        let store = Store::local(Clock::new(move || Timestamp::from_second(clock.load(Relaxed)).unwrap()));
+        let raft = Arc::new(FakeRaft { replica: Replica::default(), term: AtomicU64::new(1) });
+        let clock = Clock::new(move || Timestamp::from_second(clock.load(Relaxed)).unwrap());
+        let store = Store::new(raft.replica.clone(), Arc::clone(&raft) as _, clock);
         let controllers = Controllers::new(Box::new(move || TaskId::from_u128(ids.next().unwrap())));
         let (random, (drivers, runs, migrated)) = (StdRng::seed_from_u64(seed).into(), Default::default());
-        let mut swarm = Self { store, seconds, random, controllers, drivers, is_disturbed: false, runs, migrated };
+        let mut swarm =
+            Self { store, raft, seconds, random, controllers, drivers, is_disturbed: false, runs, migrated };
         let mut node = Node::new(NodeId::from_u128(1), Role::Manager);
         node.status.state = NodeState::Ready;
         let ingress = from_value(json!({"annotations": {"name": "ingress"}, "ingress": true})).unwrap();
@@ -305,5 +332,36 @@ async fn a_second_deployment_a_cancellation_or_a_restore_may_come_at_any_time() 
             let is_sound = ["crashes", "worker"].iter().all(|fault| !release(3, seed).to_string().contains(fault));
             assert_eq!(swarm.finish(3) == DeploymentState::Succeeded, is_sound, "seed {seed}: {}", swarm.log(3));
         }
+    }
+}
+
+/// The deposed leader has not heard of its successor, and its replica is up to date, so only the fence can stop it.
+#[tokio::test(start_paused = true)]
+async fn the_deployment_of_a_deposed_leader_writes_nothing_and_its_successor_goes_on() {
+    for seed in 0..SEEDS / 4 {
+        let mut swarm = Swarm::new(seed);
+        swarm.submit(2, seed);
+        let term_of = |swarm: &Swarm, number| {
+            let now = swarm.now();
+            Term::alone(number, &swarm.store, Clock::new(move || now))
+        };
+        let (mut number, mut refusals) = (1, 0);
+        while swarm.store.view().deployments().iter().any(|deployment| deployment.is_open) {
+            let (deposed, before) = (term_of(&swarm, number), swarm.store.version());
+            number += 1;
+            swarm.raft.term.store(number, Relaxed);
+            let ended = tokio::time::timeout(Duration::from_secs(1), super::lead(&deposed)).await;
+            assert_eq!(swarm.store.version(), before, "seed {seed}");
+            let _still_leads =
+                tokio::time::timeout(Duration::from_secs(1), super::lead(&term_of(&swarm, number))).await;
+            if let Ok(ended) = ended {
+                assert_eq!(ended, Err(Error::TermEnded { term: deposed.number }));
+                assert!(swarm.store.version() > before, "seed {seed}: the successor has not taken the step");
+                refusals += 1;
+            }
+            swarm.tick();
+            assert!(number < 1000, "seed {seed}: {}", swarm.log(2));
+        }
+        assert!(refusals > 0, "seed {seed}");
     }
 }

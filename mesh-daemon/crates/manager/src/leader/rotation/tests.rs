@@ -1,15 +1,16 @@
 use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
+use mesh_cluster::ca::{self, Keys, Subject, begin_rotation, issuer_of};
+use mesh_cluster::trust;
+use mesh_model::clock::Clock;
+use mesh_model::cluster::{Cluster, RootCa};
+use mesh_model::id::{ClusterId, NodeId};
+use mesh_model::node::{Node, NodeDescription, Role, TlsDescription};
+use mesh_store::{Store, Tx};
 
-use super::{is_done, lead};
-use crate::cluster::ca::{self, Keys, Subject, begin_rotation, issuer_of};
-use crate::cluster::trust;
-use crate::model::clock::Clock;
-use crate::model::cluster::{Cluster, RootCa};
-use crate::model::id::{ClusterId, NodeId};
-use crate::model::node::{Node, NodeDescription, Role, TlsDescription};
-use crate::store::{Store, Tx};
+use super::{RootRotation, is_done};
+use crate::leader::Term;
 
 const CLUSTER: ClusterId = ClusterId::from_u128(42);
 
@@ -40,7 +41,7 @@ impl Fixture {
         world
     }
 
-    async fn write(&self, run: impl Fn(&mut Tx) -> Result<(), crate::store::Error>) {
+    async fn write(&self, run: impl Fn(&mut Tx) -> Result<(), mesh_store::Error>) {
         self.store.update(run).await.unwrap();
     }
 
@@ -102,7 +103,10 @@ async fn another_leader_goes_on_with_a_rotation_and_a_second_one_restarts_it() {
     world.begin().await;
     world.renew(1).await;
     let clock = Clock::new(now);
-    let leads = |term| tokio::time::timeout(Duration::from_millis(50), lead(&world.store, term, &clock));
+    let leads = |number| {
+        let term = Term::alone(number, &world.store, clock.clone());
+        tokio::time::timeout(Duration::from_millis(50), async move { term.run(RootRotation).await })
+    };
     assert!(leads(1).await.is_err(), "it goes on waiting");
     assert!(world.root().rotation.is_some());
     world.begin().await;

@@ -4,24 +4,23 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mesh_base::report::chain;
+use mesh_model::cluster::Cluster;
+use mesh_model::id::NodeId;
+use mesh_model::node::Node;
+use mesh_store::Store;
 use tokio::time::Instant;
-
-use crate::model::cluster::Cluster;
-use crate::model::id::NodeId;
-use crate::model::node::Node;
-use crate::report::chain;
-use crate::store::Store;
 
 /// Long enough for a machine that reboots during its join.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// When this leader first saw each unregistered node.
 #[derive(Default)]
-pub(crate) struct Unregistered(BTreeMap<NodeId, Instant>);
+pub(super) struct Unregistered(BTreeMap<NodeId, Instant>);
 
 impl Unregistered {
     /// Removes the nodes whose timeout has passed. The next call retries a failure.
-    pub(crate) async fn reap(&mut self, store: &Store, term: Option<u64>, now: Instant) {
+    pub(super) async fn reap(&mut self, store: &Store, term: Option<u64>, now: Instant) {
         let view = store.view();
         let first_seen = |id| (id, self.0.get(&id).copied().unwrap_or(now));
         self.0 = view.nodes().iter().filter(|node| node.is_unregistered()).map(|node| first_seen(node.id)).collect();
@@ -51,8 +50,8 @@ impl Unregistered {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::clock::Clock;
-    use crate::model::node::{NodeDescription, Role};
+    use mesh_model::clock::Clock;
+    use mesh_model::node::{NodeDescription, Role};
 
     #[tokio::test]
     async fn only_a_node_that_never_registers_is_removed() {

@@ -4,26 +4,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::StatusCode;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use mesh_control::import::undo;
+use jiff::Timestamp;
+use mesh_api_types::{self as types, HostStep, ImportService};
+use mesh_control::import::{plan_of, undo};
 use mesh_control::services::previous_spec::Origin;
 use mesh_control::services::put::Put;
-use mesh_control::{revisions, services};
+use mesh_control::{Error, convert, revisions, services};
 use mesh_deployment::condition;
 use mesh_deployment::planner::{Live, SUCCEEDED, Trial};
 use mesh_deployment::spec::is_job;
 use mesh_model::id::{RevisionId, ServiceId};
 use mesh_model::import::Phase;
 use mesh_model::service::{STACK_LABEL, Service};
+use mesh_requests::Refusal;
 use mesh_store::{Tables, Tx};
 use mesh_volume::Survey;
 use tokio::time::Instant;
 
 use super::docker::{Docker, MAX_IN_FLIGHT};
-use crate::http::error::Error;
-use crate::types::{self, HostStep, ImportService};
-use crate::{ApiContext, convert};
+use crate::leader::term::Term;
 
 /// A group is given back if one of its services makes no progress for so long.
 const START_TIMEOUT: Duration = Duration::from_mins(5);
@@ -41,15 +41,25 @@ const SERVICE_LABEL: &str = "com.docker.swarm.service.name";
 /// The description of a stack's first revision.
 const IMPORTED: &str = "import";
 
-pub(super) enum Next {
+/// What becomes of a group after one look at it.
+pub(super) enum Outcome {
     Stay,
     Enter(Phase),
     Fail(Phase, String),
 }
 
+/// Why a group has to wait. Its user reads this.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Delay {
+    #[error(transparent)]
+    Host(#[from] Refusal),
+    #[error(transparent)]
+    Store(#[from] Error),
+}
+
 /// One phase of one group. Its loss only repeats work.
-pub(super) struct Work<'a> {
-    api: &'a ApiContext,
+pub(super) struct Work {
+    pub(super) phase: Phase,
     plan: types::ImportGroup,
     begun: Instant,
     /// When Docker's services got their specs, and their ids.
@@ -57,21 +67,21 @@ pub(super) struct Work<'a> {
     trials: BTreeMap<ServiceId, Trial>,
 }
 
-impl<'a> Work<'a> {
-    pub(super) fn new(api: &'a ApiContext, plan: types::ImportGroup) -> Self {
-        Self { api, plan, begun: Instant::now(), updated: None, trials: BTreeMap::new() }
+impl Work {
+    pub(super) fn new(phase: Phase, plan: types::ImportGroup) -> Self {
+        Self { phase, plan, begun: Instant::now(), updated: None, trials: BTreeMap::new() }
     }
 
     /// An error means that the attempt has to be repeated.
-    pub(super) async fn advance(&mut self, docker: &Docker<'_>, view: &Tables, phase: Phase) -> Result<Next, Error> {
-        match phase {
+    pub(super) async fn advance(&mut self, docker: &Docker<'_>, view: &Tables) -> Result<Outcome, Delay> {
+        match self.phase {
             Phase::Checking => self.check(docker, view).await,
             Phase::Taking => self.take(docker).await,
             Phase::Stopping => self.stop(docker).await,
-            Phase::Starting => self.start(view).await,
+            Phase::Starting => self.start(docker.term, view).await,
             Phase::Removing => self.remove(docker, view).await,
             Phase::Returning => self.give_back(docker).await,
-            Phase::Waiting | Phase::Moved | Phase::Returned => Ok(Next::Stay),
+            Phase::Waiting | Phase::Moved | Phase::Returned => Ok(Outcome::Stay),
         }
     }
 
@@ -83,8 +93,8 @@ impl<'a> Work<'a> {
         container.mounts.iter().filter_map(types::MountPoint::volume).any(|it| self.plan.volumes.contains(it))
     }
 
-    async fn check(&self, docker: &Docker<'_>, view: &Tables) -> Result<Next, Error> {
-        let (all, fail) = (docker.services().await?, |why| Ok(Next::Fail(Phase::Returned, why)));
+    async fn check(&self, docker: &Docker<'_>, view: &Tables) -> Result<Outcome, Delay> {
+        let (all, fail) = (docker.services().await?, |why| Ok(Outcome::Fail(Phase::Returned, why)));
         for ImportService { id, version, spec, .. } in &self.plan.services {
             let is_same = all.iter().any(|it| it.id == *id && it.version.index == *version);
             if !is_same || view.services().named(&spec.name).is_some() {
@@ -94,7 +104,7 @@ impl<'a> Work<'a> {
         if self.plan.is_last {
             let mut planned = BTreeSet::new();
             for group in view.import_groups().iter() {
-                planned.extend(mesh_control::import::plan_of(group)?.services.into_iter().map(|it| it.spec.name));
+                planned.extend(plan_of(group)?.services.into_iter().map(|it| it.spec.name));
             }
             let mut others = all.iter().filter(|it| !it.spec.labels.contains_key(types::IMPORT_HELPER_LABEL));
             if let Some(new) = others.find(|it| !planned.contains(&it.spec.name)) {
@@ -102,14 +112,15 @@ impl<'a> Work<'a> {
             }
         }
         // No volume is taken while an engine is silent.
-        docker.containers().await.map(|_| Next::Enter(Phase::Taking))
+        docker.containers().await?;
+        Ok(Outcome::Enter(Phase::Taking))
     }
 
     /// From here on Docker starts no container with these volumes, so what uses them now is all that will.
-    async fn take(&self, docker: &Docker<'_>) -> Result<Next, Error> {
-        let fail = |why| Ok(Next::Fail(Phase::Removing, why));
+    async fn take(&self, docker: &Docker<'_>) -> Result<Outcome, Delay> {
+        let fail = |why| Ok(Outcome::Fail(Phase::Removing, why));
         match docker.on_all(&HostStep::Take(self.plan.volumes.clone())).await {
-            Err(error) if error.status() == StatusCode::CONFLICT => return fail(error.to_string()),
+            Err(error) if error.is_conflict() => return fail(error.message),
             taken => taken?,
         }
         let (names, containers) = (self.names(), docker.containers().await?);
@@ -120,7 +131,7 @@ impl<'a> Work<'a> {
         }
         let tasks = docker.tasks(&Vec::from_iter(self.plan.services.iter().map(|it| it.id.clone()))).await;
         let tasks = match tasks {
-            Err(error) if error.status() == StatusCode::NOT_FOUND => return fail(error.to_string()),
+            Err(error) if error.is_not_found() => return fail(error.message),
             tasks => tasks?,
         };
         for service in self.plan.services.iter().filter(|it| !it.imported.homes.is_empty()) {
@@ -130,7 +141,7 @@ impl<'a> Work<'a> {
                 return fail(format!("service {} has changed its node since the plan was made", service.spec.name));
             }
         }
-        Ok(Next::Enter(Phase::Stopping))
+        Ok(Outcome::Enter(Phase::Stopping))
     }
 
     /// Gives Docker's services other specs. Each update would run a job again.
@@ -138,10 +149,10 @@ impl<'a> Work<'a> {
         &mut self,
         docker: &Docker<'_>,
         wanted: impl Fn(&ImportService, &types::Service) -> types::ServiceSpec + Sync,
-    ) -> Result<(), Error> {
+    ) -> Result<(), Refusal> {
         let wanted = &wanted;
         let updates = Vec::from_iter(self.plan.services.iter().map(|planned| async move {
-            let Some(service) = docker.service(&planned.spec.name).await? else { return Ok::<_, Error>(None) };
+            let Some(service) = docker.service(&planned.spec.name).await? else { return Ok::<_, Refusal>(None) };
             let spec = wanted(planned, &service);
             if !planned.imported.has_completed && !is_job(&service.spec) && spec != service.spec {
                 docker.update(&service, &spec).await?;
@@ -153,7 +164,7 @@ impl<'a> Work<'a> {
         Ok(())
     }
 
-    async fn tasks(&mut self, docker: &Docker<'_>) -> Result<Vec<types::Task>, Error> {
+    async fn tasks(&mut self, docker: &Docker<'_>) -> Result<Vec<types::Task>, Refusal> {
         let tasks = docker.tasks(self.updated.as_ref().map_or(&[], |(_, ids)| ids)).await;
         // A service may have been replaced.
         self.updated.take_if(|_| tasks.is_err());
@@ -161,7 +172,7 @@ impl<'a> Work<'a> {
     }
 
     /// A silent node holds this up for ever: it may have a writer.
-    async fn stop(&mut self, docker: &Docker<'_>) -> Result<Next, Error> {
+    async fn stop(&mut self, docker: &Docker<'_>) -> Result<Outcome, Delay> {
         if self.updated.as_ref().is_none_or(|(at, _)| at.elapsed() > PARK_INTERVAL) {
             self.update(docker, |_, service| parked(service.spec.clone())).await?;
             if self.plan.is_last {
@@ -169,37 +180,36 @@ impl<'a> Work<'a> {
             }
         }
         if self.tasks(docker).await?.iter().any(may_run) {
-            return Ok(Next::Stay);
+            return Ok(Outcome::Stay);
         }
         let names = self.names();
         let is_own = |it: &types::ContainerSummary| {
             it.labels.get(SERVICE_LABEL).is_some_and(|it| names.contains(it)) || self.has_volume_in(it)
         };
-        Ok(if docker.containers().await?.iter().any(is_own) { Next::Stay } else { Next::Enter(Phase::Starting) })
+        Ok(if docker.containers().await?.iter().any(is_own) { Outcome::Stay } else { Outcome::Enter(Phase::Starting) })
     }
 
     /// Creates the services, those with data first, and judges them as a deployment does.
-    async fn start(&mut self, view: &Tables) -> Result<Next, Error> {
+    async fn start(&mut self, term: &Term, view: &Tables) -> Result<Outcome, Delay> {
         let mut missing =
             Vec::from_iter(self.plan.services.iter().filter(|it| view.services().named(&it.spec.name).is_none()));
         missing.sort_by_key(|it| it.imported.homes.is_empty());
         for some in missing.chunks(MAX_WRITES) {
-            match self.api.update(|tx| some.iter().try_for_each(|it| self.create(tx, it))).await {
-                Err(Error::Refused { status: StatusCode::CONFLICT, message }) => {
-                    return Ok(Next::Fail(Phase::Removing, message));
-                }
+            match term.write(|tx| some.iter().try_for_each(|planned| self.create(tx, planned, term.clock.now()))).await
+            {
+                Err(Error::Conflict(why)) => return Ok(Outcome::Fail(Phase::Removing, why)),
                 created => created?,
             }
         }
         let mut is_proven = missing.is_empty();
         for service in self.plan.services.iter().filter_map(|it| view.services().named(&it.spec.name)) {
-            let condition = condition::of(view, service, self.api.node.now());
+            let condition = condition::of(view, service, term.clock.now());
             let live = Live { service: Arc::new(convert::service(service)), condition };
             let trial = self.trials.entry(service.id).or_insert_with(|| Trial::new(None, &live));
             match trial.verdict(&live, START_TIMEOUT, self.begun.elapsed()) {
                 Some(Ok(())) => {}
                 Some(Err(why)) => {
-                    return Ok(Next::Fail(
+                    return Ok(Outcome::Fail(
                         Phase::Removing,
                         format!("service {} failed: {why}", live.service.spec.name),
                     ));
@@ -207,19 +217,18 @@ impl<'a> Work<'a> {
                 None => is_proven = false,
             }
         }
-        Ok(if is_proven { Next::Enter(Phase::Moved) } else { Next::Stay })
+        Ok(if is_proven { Outcome::Enter(Phase::Moved) } else { Outcome::Stay })
     }
 
-    fn create(&self, tx: &mut Tx, service: &ImportService) -> Result<(), Error> {
+    fn create(&self, tx: &mut Tx, service: &ImportService, now: Timestamp) -> Result<(), Error> {
         let is_starting = tx.import_groups().named(&self.plan.name).is_some_and(|it| it.phase == Phase::Starting);
         if !is_starting || tx.services().named(&service.spec.name).is_some() {
             return Ok(());
         }
-        let (id, spec, found) = (ServiceId::from_u128(self.api.node.random()), &service.spec, &Survey::default());
+        let (id, spec, found) = (ServiceId::from_u128(rand::random()), &service.spec, &Survey::default());
         let put = Put { id, spec, origin: Origin::of(spec, None), auth: service.auth.as_deref(), found, groups: &[] };
-        let refused =
-            |error| Error::Refused { status: StatusCode::CONFLICT, message: format!("service {}: {error}", spec.name) };
-        put.apply(tx, &[], self.api.node.now()).map_err(refused)?;
+        let refused = |error| Error::Conflict(format!("service {}: {error}", spec.name));
+        put.apply(tx, &[], now).map_err(refused)?;
         Ok(tx.modify::<Service>(id, |it| it.imported = Some(service.imported.clone()))?)
     }
 
@@ -239,7 +248,7 @@ impl<'a> Work<'a> {
             let (description, outcome) = (IMPORTED.to_owned(), SUCCEEDED.to_owned());
             let revision = types::Revision { description, outcome, services, ..types::Revision::default() };
             // A stack that is too large for a revision has moved all the same.
-            if let Err(error) = revisions::append(tx, RevisionId::from_u128(self.api.node.random()), stack, &revision) {
+            if let Err(error) = revisions::append(tx, RevisionId::from_u128(rand::random()), stack, &revision) {
                 tracing::warn!(stack, %error, "failed to record the revision of an import");
             }
         }
@@ -253,7 +262,7 @@ impl<'a> Work<'a> {
         names.filter(|(name, _)| !name.contains('@') && !name.starts_with("sha256:")).collect()
     }
 
-    async fn remove(&self, docker: &Docker<'_>, view: &Tables) -> Result<Next, Error> {
+    async fn remove(&self, docker: &Docker<'_>, view: &Tables) -> Result<Outcome, Delay> {
         let names = self.names();
         let stacks = BTreeSet::from_iter(self.plan.services.iter().filter_map(|it| it.spec.labels.get(STACK_LABEL)));
         let left = Vec::from_iter(names.iter().filter(|it| view.services().named(it).is_some()));
@@ -262,19 +271,19 @@ impl<'a> Work<'a> {
             docker.on_all(&HostStep::ImagesBack(self.images())).await?;
         }
         for some in left.chunks(MAX_WRITES) {
-            self.api.apply(|tx| some.iter().try_for_each(|it| services::remove(tx, it))).await?;
+            docker.term.write(|tx| some.iter().try_for_each(|it| services::remove(tx, it))).await?;
         }
         if runs || !left.is_empty() {
-            return Ok(Next::Stay);
+            return Ok(Outcome::Stay);
         }
         for stack in stacks {
-            self.api.apply(|tx| revisions::forget(tx, stack)).await?;
+            docker.term.write(|tx| revisions::forget(tx, stack)).await?;
         }
-        Ok(Next::Enter(Phase::Returning))
+        Ok(Outcome::Enter(Phase::Returning))
     }
 
     /// Whether Docker has yet to stop a task of a [parked] service. Swarm would start a successor beside it.
-    async fn is_stopping(&self, docker: &Docker<'_>) -> Result<bool, Error> {
+    async fn is_stopping(&self, docker: &Docker<'_>) -> Result<bool, Refusal> {
         let (names, mut services) = (self.names(), docker.services().await?);
         services.retain(|it| names.contains(&it.spec.name) && it.spec == parked(it.spec.clone()));
         let tasks = docker.tasks(&Vec::from_iter(services.iter().map(|it| it.id.clone()))).await?;
@@ -285,7 +294,7 @@ impl<'a> Work<'a> {
     }
 
     /// Writes each restored spec once more. Otherwise `docker service rollback` would return to the [parked] one, which has no tasks.
-    async fn forget_parking(&self, docker: &Docker<'_>) -> Result<(), Error> {
+    async fn forget_parking(&self, docker: &Docker<'_>) -> Result<(), Refusal> {
         for planned in self.plan.services.iter().filter(|it| !it.imported.has_completed && !is_job(&it.spec)) {
             let was_parked =
                 |it: &types::Service| it.previous_spec.as_ref().is_some_and(|it| *it == parked(it.clone()));
@@ -297,11 +306,11 @@ impl<'a> Work<'a> {
     }
 
     /// Docker gets the directories only once its containers hold them, because until then a prune would delete them.
-    async fn give_back(&mut self, docker: &Docker<'_>) -> Result<Next, Error> {
+    async fn give_back(&mut self, docker: &Docker<'_>) -> Result<Outcome, Delay> {
         let volumes = self.plan.volumes.clone();
         if self.updated.is_none() {
             if self.is_stopping(docker).await? {
-                return Ok(Next::Stay);
+                return Ok(Outcome::Stay);
             }
             docker.on_all(&HostStep::Lend { volumes: volumes.clone(), services: self.names() }).await?;
             let restored = |planned: &ImportService, now: &types::Service| match now.id == planned.id {
@@ -330,15 +339,15 @@ impl<'a> Work<'a> {
             let is_new = |it: &&types::Task| it.service_id == planned.id && it.version.index > planned.version;
             let is_late = self.begun.elapsed() > QUIET_TIMEOUT;
             let failed = tasks.iter().filter(is_new).filter(|it| is_late && !it.status.err.is_empty());
-            return failed.max_by_key(|it| it.version.index).map_or(Ok(Next::Stay), |it| {
-                Err(Error::unavailable(format!("service {}: {}", planned.spec.name, it.status.err)))
+            return failed.max_by_key(|it| it.version.index).map_or(Ok(Outcome::Stay), |it| {
+                Err(Refusal::unavailable(format!("service {}: {}", planned.spec.name, it.status.err)).into())
             });
         }
         let lacking = lacking.map(|it| &it.spec.name);
         let kept = if lacking.is_some() { volumes.clone() } else { self.plan.guarded.clone() };
         docker.on_all(&HostStep::Return { volumes, kept }).await?;
-        Ok(lacking.map_or(Next::Enter(Phase::Returned), |name| {
-            Next::Fail(
+        Ok(lacking.map_or(Outcome::Enter(Phase::Returned), |name| {
+            Outcome::Fail(
                 Phase::Returned,
                 format!("Docker does not run all tasks of {name}: see `docker service ps {name}`"),
             )

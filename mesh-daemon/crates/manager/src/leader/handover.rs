@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
+use mesh_base::report::chain;
+use mesh_cluster::raft::{Raft, RaftId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::raft::{Raft, RaftId};
-use crate::manager::dispatcher::Dispatcher;
-use crate::report::chain;
+use crate::dispatcher::Dispatcher;
 
 /// Long enough for nodes to find a new leader, and shorter than the heartbeat timeout.
 const UNREACHED_TIMEOUT: Duration = Duration::from_secs(7);
@@ -27,7 +27,7 @@ fn answering(raft: &Raft) -> Vec<RaftId> {
 }
 
 /// Runs while this manager is leader. `leads` holds the term while it accepts sessions.
-pub(crate) async fn lead(raft: &Raft, dispatcher: &Dispatcher, leads: &watch::Sender<Option<u64>>, term: u64) {
+pub(super) async fn lead(raft: &Raft, dispatcher: &Dispatcher, leads: &watch::Sender<Option<u64>>, term: u64) {
     let mut reached = Instant::now();
     loop {
         sleep(POLL_INTERVAL).await;

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
+use mesh_cluster::gossip::{self, NodeKey};
+use mesh_model::id::NodeId;
+use mesh_model::node::Node;
+use mesh_store::Store;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::gossip::{self, NodeKey};
-use crate::manager::dispatcher::{Gossip, Presence};
-use crate::model::id::NodeId;
-use crate::model::node::Node;
-use crate::store::Store;
+use crate::dispatcher::{Gossip, Presence};
 
 /// The default restart grace period (`--restart-grace`).
 const RESTART_GRACE: Duration = Duration::from_secs(60);
@@ -24,7 +24,7 @@ const MAX_IN_FLIGHT: usize = 64;
 
 /// Publishes liveness from gossip. Gossip does not know a node whose daemon stopped before this one started, so such
 /// nodes are probed directly for one grace period.
-pub(crate) async fn watch(
+pub(super) async fn watch(
     mut members: watch::Receiver<Arc<gossip::Members>>,
     store: &Store,
     presence: &watch::Sender<Presence>,
