@@ -7,8 +7,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt as _, StreamExt as _};
+use futures_util::FutureExt as _;
 use mesh_base::cidr::Cidr;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore};
@@ -25,10 +24,10 @@ const MAX_SHARED: usize = 1024;
 pub(super) const MAX_RESERVED: usize = 8;
 /// Maximum number of upstream servers, tried in order (`MAXNS` in resolv.conf(5)).
 const MAX_SERVERS: usize = 3;
-/// The time after which the next server is asked too.
-const NEXT_SERVER_DELAY: Duration = Duration::from_millis(1500);
 /// Timeout per server, as in Docker. The C library's resolver retries after five seconds.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(4);
+/// Asks for the name servers of the root, which tells of no name that a task looks up.
+const PROBE: [u8; 17] = [0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
 
 /// Failure to forward a query.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -124,7 +123,6 @@ enum Upstreams {
 pub struct Forwarder {
     upstreams: Upstreams,
     laggards: Laggards,
-    pub(super) delay: Duration,
     pub(super) timeout: Duration,
     pub(super) shared: Semaphore,
 }
@@ -135,7 +133,6 @@ impl Forwarder {
         Self {
             upstreams: Upstreams::Fixed(servers),
             laggards: Laggards::default(),
-            delay: NEXT_SERVER_DELAY,
             timeout: UPSTREAM_TIMEOUT,
             shared: Semaphore::new(MAX_SHARED),
         }
@@ -177,36 +174,32 @@ impl Forwarder {
             (None, Upstreams::File(file)) => (file.current().await, &self.laggards),
         };
         servers.truncate(MAX_SERVERS);
-        let ask = |server: SocketAddr, limit| {
-            let (query, namespace) = (query.to_vec(), task.namespace_for(server.ip(), &is_overlay));
+        let ask = |server: SocketAddr, query: &[u8], transport| {
+            let (query, namespace, limit) =
+                (query.to_vec(), task.namespace_for(server.ip(), &is_overlay), self.timeout);
             async move {
                 let exchanged = timeout(limit, exchange(server, &query, transport, namespace)).await;
-                (server, exchanged.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())))
+                exchanged.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
             }
         };
-        let probe = |server| ask(server, self.delay).map(|(_, response)| response.is_ok());
+        let is_silence = |error: &io::Error| error.kind() == io::ErrorKind::TimedOut;
+        // A refusal is a sign of life too.
+        let probe = |server| {
+            ask(server, &PROBE, Transport::Udp).map(move |response| !response.is_err_and(|error| is_silence(&error)))
+        };
         laggards.sort(&mut servers, probe);
-        let (mut left, mut asked) = (servers.into_iter().peekable(), FuturesUnordered::new());
-        let (mut silent, mut last) = (Vec::new(), ForwardError::NoServer);
-        loop {
-            if let Some(server) = left.next() {
-                asked.push(ask(server, self.timeout));
-                silent.push(server);
+        let (has_others, mut last) = (servers.len() > 1, ForwardError::NoServer);
+        // One at a time: a later server may deny a name that an earlier one knows, and must not learn of it.
+        for server in servers {
+            let error = match ask(server, query, transport).await {
+                Ok(response) => return Ok(response),
+                Err(error) => error,
+            };
+            if has_others && is_silence(&error) {
+                laggards.add(server, probe);
             }
-            let patience = if left.peek().is_some() { self.delay } else { self.timeout };
-            match timeout(patience, asked.next()).await {
-                Ok(Some((server, Ok(response)))) => {
-                    let overtaken = silent.into_iter().take_while(|it| *it != server);
-                    overtaken.for_each(|it| laggards.add(it, probe));
-                    return Ok(response);
-                }
-                Ok(Some((server, Err(error)))) => {
-                    silent.retain(|it| *it != server || error.kind() == io::ErrorKind::TimedOut);
-                    last = ForwardError::Unanswered { server, why: error.to_string() };
-                }
-                Ok(None) => return Err(last),
-                Err(_) => {}
-            }
+            last = ForwardError::Unanswered { server, why: error.to_string() };
         }
+        Err(last)
     }
 }

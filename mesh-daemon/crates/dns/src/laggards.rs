@@ -1,7 +1,7 @@
-//! The upstream servers that are asked last, because a later one has answered before them.
+//! The upstream servers that are asked last, because they have not answered a query at all.
 //!
-//! The order of servers has a meaning: the first may know names that the others deny. So a laggard gets copies of the queries, one at
-//! a time, and has its place back as soon as it answers one in time.
+//! The order of servers has a meaning: the first may know names that the others deny. So a laggard gets probes, one at a time, and has
+//! its place back as soon as it answers one.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-/// Each with its probe, which tells whether it has answered.
+/// The laggards, each with its probe, which tells whether it has answered.
 #[derive(Debug, Default)]
 pub(super) struct Laggards(Mutex<BTreeMap<SocketAddr, JoinSet<bool>>>);
 

@@ -56,7 +56,7 @@ fn zone() -> Arc<Zone> {
 
 fn resolver(zone: Arc<Zone>, servers: Vec<SocketAddr>) -> Resolver {
     let mut forwarder = Forwarder::new(servers);
-    (forwarder.delay, forwarder.timeout) = (Duration::from_millis(300), Duration::from_millis(300));
+    forwarder.timeout = Duration::from_millis(300);
     Resolver::new(zone, forwarder, StdRng::seed_from_u64(1))
 }
 

@@ -222,7 +222,9 @@ async fn a_dead_server_is_asked_last_until_it_answers_again() {
     let (mut running, is_mute) = (JoinSet::new(), Arc::new(AtomicBool::new(true)));
     let own = delayed(&mut running, ResponseCode::NoError, Duration::from_millis(50), Arc::clone(&is_mute));
     let public = delayed(&mut running, ResponseCode::NXDomain, Duration::ZERO, Arc::default());
-    let resolver = Resolver::new(zone(), Forwarder::new(vec![own, public]), StdRng::seed_from_u64(1));
+    let mut forwarder = Forwarder::new(vec![own, public]);
+    forwarder.timeout = Duration::from_secs(1);
+    let resolver = Resolver::new(zone(), forwarder, StdRng::seed_from_u64(1));
     let view = View::new(vec![FRONT]);
     assert_eq!(forward(&resolver, &view, "a.example.", 1).await, ResponseCode::NXDomain);
     // Only its probe can have found it alive, so the other server is still the first.
@@ -235,4 +237,15 @@ async fn a_dead_server_is_asked_last_until_it_answers_again() {
         }
     };
     tokio::time::timeout(SHORT_TIMEOUT, has_its_place).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_slow_server_keeps_its_place_before_a_quick_one_that_denies_its_names() {
+    let mut running = JoinSet::new();
+    let own = delayed(&mut running, ResponseCode::NoError, Duration::from_secs(2), Arc::default());
+    let public = delayed(&mut running, ResponseCode::NXDomain, Duration::ZERO, Arc::default());
+    let resolver = Resolver::new(zone(), Forwarder::new(vec![own, public]), StdRng::seed_from_u64(1));
+    for (id, name) in [(1, "a.example."), (2, "b.example.")] {
+        assert_eq!(forward(&resolver, &View::new(vec![FRONT]), name, id).await, ResponseCode::NoError, "{name}");
+    }
 }
