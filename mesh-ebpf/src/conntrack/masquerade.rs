@@ -369,6 +369,11 @@ pub(crate) fn lookup_reply(
             conntrack::remove(&set, way);
             return false;
         }
+        // The service's other tasks get the peers of one that has spoken first and is gone.
+        Recipient::BoundSocket | Recipient::Owner if is_of_replaced_task(headers, flow) => {
+            conntrack::remove(&set, way);
+            return false;
+        }
         // The socket on a published port only reserves it.
         Recipient::BoundSocket
             if !maps::is_udp_published(&headers.ip.dst, headers.transport.ports.dst)
@@ -387,6 +392,13 @@ pub(crate) fn lookup_reply(
     }
     record(set, way, flow, flow.state | conntrack::state_bits(direction, headers.transport.tcp_flags));
     true
+}
+
+#[inline(always)]
+fn is_of_replaced_task(headers: &Headers, external: &FlowEntry) -> bool {
+    headers.ip.proto == proto::UDP
+        && is_gone(Owner::from(external.detail).ifindex)
+        && maps::is_udp_published(&headers.ip.dst, headers.transport.ports.dst)
 }
 
 /// Decides to return a reply or ICMP error to the owner of the external entry `flow`.

@@ -69,3 +69,25 @@ fn a_server_that_speaks_first_is_seen_at_its_published_port_and_gets_the_replies
         }
     }
 }
+
+#[test]
+fn the_peer_of_a_server_that_has_spoken_first_reaches_its_successor() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let outside = &nodes.bed.clients[0];
+    nodes.docker(0, &["network", "create", "-d", "overlay", "net"]).unwrap();
+    for mode in ["host", "ingress"] {
+        let (options, peer) =
+            (format!("-p mode={mode},published=5060,target={TARGET},protocol=udp"), bind(&outside.ns, 0));
+        let address = SocketAddr::new(outside.ip4.to_ipv6_mapped().into(), peer.local_addr().unwrap().port());
+        let first = start(&nodes, &options, 1).remove(0);
+        let listed = send(&first, address, &peer);
+        send(&peer, listed, &first);
+        drop(first);
+        nodes.docker(0, &["service", "rm", "game"]).unwrap();
+        let successor = start(&nodes, &options, 1).remove(0);
+        assert_eq!(send(&peer, listed, &successor), address, "{mode}");
+        drop(successor);
+        nodes.docker(0, &["service", "rm", "game"]).unwrap();
+    }
+}
