@@ -1,4 +1,4 @@
-//! `cargo xtask test mutants`: shows that the simulation of managers can fail. Each rule of `node::manager::roles` is taken out
+//! `cargo xtask test mutants`: shows that the simulation of managers can fail. Each rule of `manager::leader::roles` is taken out
 //! of a copy of the sources in `target/mutants`, and the simulation must name that rule.
 
 use std::fs;
@@ -17,7 +17,7 @@ type Edit = (&'static str, &'static str, &'static str);
 /// By the number of the rule, from 1.
 const MUTANTS: [&[Edit]; 5] = [
     &[
-        ("src/node/manager/roles.rs", "!has_vote && how == ReplicationState::Current", "!has_vote"),
+        ("crates/manager/src/leader/roles.rs", "!has_vote && how == ReplicationState::Current", "!has_vote"),
         ("crates/cluster/src/raft/members.rs", "None if self.missing(", "None if false && self.missing("),
         ("crates/cluster/src/raft/members.rs", "matched.is_some_and(|matched| matched >= target)", "true"),
         ("crates/cluster/src/raft/members.rs", "Ok(true) if self.missing(", "Ok(true) if false && self.missing("),
