@@ -4,6 +4,8 @@ use harness::nodes::Nodes;
 
 use super::{IMAGE, identities, nodes, swarm, turn};
 
+const VOLUME: &str = "--mount src=db-{{.Node.Hostname}},dst=/data";
+
 fn docker(nodes: &Nodes, at: usize, line: &str) -> String {
     nodes.docker(at, &Vec::from_iter(line.split(' '))).unwrap()
 }
@@ -26,7 +28,7 @@ fn a_node_can_be_named_as_soon_as_init_or_join_has_returned() {
 fn a_renamed_host_keeps_its_tasks_and_its_former_name_for_as_long_as_a_service_uses_that() {
     let _turn = turn();
     let nodes = swarm(2, 1);
-    docker(&nodes, 0, &format!("service create -d -q --name db --constraint node.hostname==node2 {IMAGE}"));
+    docker(&nodes, 0, &format!("service create -d -q --name db --constraint node.hostname==node2 {VOLUME} {IMAGE}"));
     docker(
         &nodes,
         0,
@@ -42,6 +44,12 @@ fn a_renamed_host_keeps_its_tasks_and_its_former_name_for_as_long_as_a_service_u
     assert_eq!(tasks(), before);
     docker(&nodes, 0, "service update -q --force db");
     assert_eq!(nodes.running(0, "db").unwrap()[0].1, "db1.example.org");
+    assert_eq!(docker(&nodes, 1, "volume ls -q"), "db-node2");
+    docker(&nodes, 0, "service scale -d db=0");
+    nodes.until_running(0, "db", 0).unwrap();
+    docker(&nodes, 1, "container prune -f");
+    docker(&nodes, 1, "volume prune -af");
+    assert_eq!(docker(&nodes, 1, "volume ls -q"), "db-node2");
 
     docker(&nodes, 0, "service rm db rest");
     let is_forgotten = |nodes: &Nodes| {

@@ -196,10 +196,7 @@ impl Agent {
         let Self { config, events } = self;
         let (reporter, mut announcement) = (StatusReporter::default(), config.announcement.clone());
         let NodeAddresses { mut host, mut firewall, .. } = config.node_addresses.clone();
-        let (leader, leads) = watch::channel(None);
-        let (payloads, links) = (Arc::new(Payloads::new(leads)), watch::Sender::default());
-        let shared = Arc::new(shared(&config, reporter.clone(), Arc::clone(&payloads), links.clone()).await?);
-        let mut worker = Worker::new(shared, config.supervisor.clone()).await?;
+        let TaskSide { mut worker, payloads, links, leader } = TaskSide::start(&config, reporter.clone()).await?;
         let (snapshot, driver) = (&config.snapshot, driver(&config));
         let (messages, mut incoming) = mpsc::channel(SESSION_QUEUE);
         let mut applied_version = AppliedVersion::new(driver.applied.subscribe());
@@ -417,6 +414,25 @@ fn session(
     }
 }
 
+/// The runners of tasks, and what connects them with the rest of the agent.
+struct TaskSide {
+    worker: Worker,
+    payloads: Arc<Payloads>,
+    /// The runners publish their tasks' links here.
+    links: watch::Sender<std::collections::BTreeMap<TaskId, task_network::TaskNetwork>>,
+    /// The session says here where the runners fetch payloads.
+    leader: watch::Sender<Leader>,
+}
+
+impl TaskSide {
+    async fn start(config: &AgentConfig, reporter: StatusReporter) -> Result<Self, AgentError> {
+        let (leader, leads) = watch::channel(None);
+        let (payloads, links) = (Arc::new(Payloads::new(leads)), watch::Sender::default());
+        let shared = Arc::new(shared(config, reporter, Arc::clone(&payloads), links.clone()).await?);
+        Ok(Self { worker: Worker::new(shared, config.supervisor.clone()).await?, payloads, links, leader })
+    }
+}
+
 /// Builds the state shared by all task runners.
 async fn shared(
     config: &AgentConfig,
@@ -435,6 +451,7 @@ async fn shared(
         veths,
         throttle: throttle::Throttle::new(std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN)),
         slots: slots::Slots::default(),
+        source_hostnames: ledger::SourceHostnames::load(config.ledger.with_extension("hostnames.json")),
         ledger: ledger::Ledger::new(config.ledger.clone(), Arc::clone(&config.runtime)),
         snapshot: config.snapshot.clone(),
         runners,

@@ -170,6 +170,12 @@ pub struct Mount {
 }
 
 impl Mount {
+    /// Whether its source has a template with the name of the host.
+    #[must_use]
+    pub fn has_hostname_in_source(&self) -> bool {
+        self.source.contains("{{") && self.source.contains(".Hostname")
+    }
+
     /// Whether the target is this path, ignoring spelling: `/in/` equals `/in`.
     #[must_use]
     pub fn is_at(&self, path: &str) -> bool {

@@ -57,16 +57,23 @@ fn is_named_by_node(service: &Service) -> bool {
 
 /// Whether a service that has not said `ignore` mounts the volume of this name on this node.
 fn mounts(service: &Service, node: &Node, name: &str) -> bool {
-    let hostname = node.description.as_ref().map_or("", |description| &description.hostname);
+    const HOSTNAME: &str = "{{.Node.Hostname}}";
+    // A source keeps the name that its host had before it was renamed, and only the node knows that one.
+    let is_name = |spelled: String| match spelled.split_once(HOSTNAME) {
+        Some((before, after)) => {
+            name.starts_with(before) && name.ends_with(after.rsplit(HOSTNAME).next().unwrap_or(after))
+        }
+        None => spelled == name,
+    };
     let is_it = |source: &str| {
         let slots = if service.spec.mode.is_global() { 0..=0 } else { 1..=count(service).max(1) };
         let spelled = |slot| {
             let user = Use { service: service.spec.annotations.name.clone(), slot, ..Use::default() };
             let source = user.spell(source).replace("{{.Service.ID}}", &service.id.to_string());
-            source.replace("{{.Node.Hostname}}", hostname).replace("{{.Node.ID}}", &node.id.to_string())
+            source.replace("{{.Node.ID}}", &node.id.to_string())
         };
         match source.split_once("{{") {
-            Some((prefix, _)) => name.starts_with(prefix) && slots.map(spelled).any(|spelled| spelled == name),
+            Some((prefix, _)) => name.starts_with(prefix) && slots.map(spelled).any(is_name),
             None => source == name,
         }
     };

@@ -7,6 +7,7 @@
 //! The managers learn from the same looks which mounts [hold files](Contents).
 
 mod directory;
+mod hostnames;
 #[cfg(test)]
 mod tests;
 mod watch;
@@ -32,6 +33,7 @@ use serde::{Deserialize, Serialize};
 use self::directory::{Directory, Inspector};
 
 pub(super) use self::directory::Lack;
+pub(super) use self::hostnames::SourceHostnames;
 pub(super) use self::watch::{Ending, Run, Watch};
 
 /// Above this the oldest entries that no task uses are forgotten.

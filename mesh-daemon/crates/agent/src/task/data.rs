@@ -171,7 +171,9 @@ pub(super) fn data_mounts(shared: &TaskContext, task: &Task) -> Option<DataMount
     let service = task.service_id?;
     let mut spec = ContainerSpec { mounts: task.data_mounts().cloned().collect(), ..ContainerSpec::default() };
     if !spec.mounts.is_empty() {
-        expand_spec(&mut spec, &TemplateContext::new(task, &shared.announcement.borrow().description)).ok()?;
+        let node = shared.announcement.borrow().description.clone();
+        shared.source_hostnames.keep(&mut spec.mounts, task, &node);
+        expand_spec(&mut spec, &TemplateContext::new(task, &node)).ok()?;
     }
     let (service_name, confirmed) = (task.service_name.clone(), task.clearance.confirmed);
     Some(DataMounts { service, service_name, mounts: spec.mounts, confirmed, is_exclusive: task.is_exclusive() })

@@ -40,7 +40,7 @@ use mesh_model::volume::Contents;
 use mesh_runtime::{Container, ContainerId, Exit, NODE_NETNS, NetworkOrder, PullPolicy, Runtime, State};
 use tokio::sync::watch;
 
-use super::ledger::Ledger;
+use super::ledger::{Ledger, SourceHostnames};
 use super::slots::Slots;
 use crate::assignments::payloads::Payloads;
 use crate::container::container;
@@ -78,6 +78,7 @@ pub(super) struct TaskContext {
     pub(super) throttle: Throttle,
     pub(super) slots: Slots,
     pub(super) ledger: Ledger,
+    pub(super) source_hostnames: SourceHostnames,
     pub(super) snapshot: AgentSnapshot,
     pub(super) runners: watch::Sender<runners::Runners>,
     pub(super) reporter: StatusReporter,
@@ -359,6 +360,8 @@ impl TaskRunner {
             )));
         }
         let facts = TemplateContext::new(&assigned.task, &node);
+        let mut kept = assigned.clone();
+        shared.source_hostnames.keep(&mut kept.task.spec.container.mounts, &assigned.task, &node);
         let space = match shared.runtime.network_order() {
             _ if self.is_on_node(assigned).map_err(|error| rejected(chain(&error)))? => Some(NODE_NETNS.into()),
             NetworkOrder::BeforeStart => Some(self.namespace().map_err(|error| rejected(chain(&error)))?),
@@ -379,7 +382,7 @@ impl TaskRunner {
         let host_names =
             crate::container::host_names::read(node.hostname, &shared.node_addresses, &assigned.task.spec.container);
         let host_names = host_names.await.map_err(rejected)?;
-        container(assigned, &contents, &facts, &own, space, host_names).map_err(|unfit| rejected(unfit.to_string()))
+        container(&kept, &contents, &facts, &own, space, host_names).map_err(|unfit| rejected(unfit.to_string()))
     }
 
     async fn prepare(&mut self, assigned: &AssignedTask) -> Result<(), TaskOutcome> {
