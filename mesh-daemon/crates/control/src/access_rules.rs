@@ -47,17 +47,23 @@ fn is_foreign(label: &str) -> bool {
 
 /// Where the rule of a service may not do what its author expects. The services in `coming` count as existing.
 pub fn doubts(view: &Tables, service: &Service, coming: &[String]) -> Vec<String> {
-    let (spec, labels) = (&service.spec, &service.spec.annotations.labels);
-    let networks = spec.networks().iter().filter_map(|it| view.networks().get(it.network_id));
-    let rule = |own: &Labels| AccessRule::at_ports(own, networks.clone().map(|it| &it.spec.annotations.labels));
+    let spec = &service.spec;
+    let labels = &service.spec.annotations.labels;
+    let networks = spec.networks().iter().filter_map(|attachment| view.networks().get(attachment.network_id));
+    let rule =
+        |own: &Labels| AccessRule::at_ports(own, networks.clone().map(|network| &network.spec.annotations.labels));
     let has_rule = rule(labels).is_some();
-    let is_opened = rule(labels).is_some_and(|it| it.is_audit) && rule(&Labels::new()).is_some_and(|it| !it.is_audit);
+    let is_opened = rule(labels).is_some_and(|in_force| in_force.is_audit)
+        && rule(&Labels::new()).is_some_and(|inherited| !inherited.is_audit);
     let doubts = [
         (
             spec.task.container.labels.contains_key(ALLOW_LABEL) && !labels.contains_key(ALLOW_LABEL),
             "has no effect as a container label: use --label, or deploy.labels in Compose",
         ),
-        (has_rule && spec.networks().iter().any(|it| it.network_id == HOST_ID), "has no effect in the host network"),
+        (
+            has_rule && spec.networks().iter().any(|attachment| attachment.network_id == HOST_ID),
+            "has no effect in the host network",
+        ),
         (is_opened, "of its network is not enforced for it during its audit"),
         (!has_rule && labels.contains_key(MODE_LABEL), "is missing, so its mode has no effect"),
     ];
@@ -71,25 +77,26 @@ pub fn doubts(view: &Tables, service: &Service, coming: &[String]) -> Vec<String
 
 /// The doubts about the rule of a network, where a misspelt label leaves all its services open.
 pub fn network_doubts(view: &Tables, spec: &NetworkSpec, coming: &[String]) -> Vec<String> {
-    let (name, labels) = (&spec.annotations.name, &spec.annotations.labels);
-    let unknown = labels.keys().filter(|it| is_foreign(it));
+    let name = &spec.annotations.name;
+    let labels = &spec.annotations.labels;
+    let unknown = labels.keys().filter(|key| is_foreign(key));
     let unknown = unknown.take(MAX_WARNINGS).map(|label| format!("the label {label:?} has no effect"));
     unknown.chain(unknown_sources(view, labels, coming)).map(|doubt| format!("network {name}: {doubt}")).collect()
 }
 
-/// Such a source is no error: it may be deployed later.
+/// A source that matches no service is no error: it may be deployed later.
 fn unknown_sources(view: &Tables, labels: &Labels, coming: &[String]) -> Vec<String> {
     let sources = AccessRule::in_network(labels, &Labels::new()).into_iter().flat_map(|rule| rule.sources);
     let is_known = |source: &str| match source.contains('*') {
         _ if source == "*" || source.starts_with(CONTAINER_PREFIX) => true,
         _ if coming.iter().any(|name| access_rule::matches(source, name)) => true,
-        true => view.services().iter().any(|it| access_rule::matches(source, &it.spec.annotations.name)),
+        true => view.services().iter().any(|service| access_rule::matches(source, &service.spec.annotations.name)),
         false => view.services().by_name(source).next().is_some(),
     };
     let unknown = sources.filter(|source| !is_known(source)).take(MAX_WARNINGS);
     let doubt = |source: String| {
         let suffix = format!("_{source}");
-        let is_short = view.services().iter().any(|it| it.spec.annotations.name.ends_with(&suffix));
+        let is_short = view.services().iter().any(|service| service.spec.annotations.name.ends_with(&suffix));
         let hint = if is_short { format!(": give its full name, STACK{suffix}") } else { String::new() };
         format!("label {ALLOW_LABEL} names {source}, and there is no such service{hint}")
     };

@@ -31,8 +31,11 @@ pub(crate) fn warnings(spec: &ServiceSpec, is_embedded: bool) -> Vec<String> {
     for network in task.networks.iter().chain(&spec.networks).filter(|network| !network.driver_opts.is_empty()) {
         found.push(format!("DriverOpts of network {} has no effect", quoted(&network.target)));
     }
-    let driver = task.log_driver.as_ref().filter(|it| is_embedded && ["", "json-file", "local"].contains(&&*it.name));
-    for option in driver.iter().flat_map(|it| it.options.keys()).filter(|name| !LOG_OPTIONS.contains(&name.as_str())) {
+    let driver =
+        task.log_driver.as_ref().filter(|driver| is_embedded && ["", "json-file", "local"].contains(&&*driver.name));
+    for option in
+        driver.iter().flat_map(|driver| driver.options.keys()).filter(|name| !LOG_OPTIONS.contains(&name.as_str()))
+    {
         found.push(format!("log option {} has no effect without `--runtime docker`", quoted(option)));
     }
     found.into_iter().take(MAX_WARNINGS).map(|text| format!("WARNING: service {}: {text}", spec.name)).collect()
@@ -56,7 +59,11 @@ pub fn of_network(spec: &NetworkSpec) -> Vec<String> {
 
 fn of_task(task: &TaskSpec) -> Vec<String> {
     let mut found = unknown("TaskTemplate.", &task.rest, &[]);
-    let spreads = task.placement.iter().flat_map(|it| &it.preferences).filter_map(|it| it.spread.as_ref());
+    let spreads = task
+        .placement
+        .iter()
+        .flat_map(|placement| &placement.preferences)
+        .filter_map(|preference| preference.spread.as_ref());
     for descriptor in spreads.map(|spread| &spread.descriptor) {
         if !["node.labels.", "engine.labels."].iter().any(|prefix| descriptor.to_lowercase().starts_with(prefix)) {
             found.push(format!("spread over {} has no effect: name a node or engine label", quoted(descriptor)));
@@ -76,8 +83,8 @@ fn of_container(container: &ContainerSpec) -> Vec<String> {
     let mut found = unknown("ContainerSpec.", &container.rest, &[]);
     found.extend(container.mounts.iter().flat_map(of_mount));
     let secrets =
-        container.secrets.iter().filter_map(|it| Some(Path::new("/run/secrets").join(&it.file.as_ref()?.name)));
-    let configs = container.configs.iter().filter_map(|it| Some(Path::new("/").join(&it.file.as_ref()?.name)));
+        container.secrets.iter().filter_map(|secret| Some(Path::new("/run/secrets").join(&secret.file.as_ref()?.name)));
+    let configs = container.configs.iter().filter_map(|config| Some(Path::new("/").join(&config.file.as_ref()?.name)));
     let targets: BTreeSet<_> = container.mounts.iter().map(|mount| Path::new(&mount.target)).collect();
     for file in secrets.chain(configs).filter(|file| targets.contains(file.as_path())) {
         found.push(format!("the secret or config at {} is hidden by a mount", quoted(&file.to_string_lossy())));

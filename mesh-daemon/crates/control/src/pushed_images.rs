@@ -15,7 +15,10 @@ pub fn find<'a>(view: &'a Tables, reference: &str) -> Option<&'a Arc<PushedImage
     }
     let name = qualified(reference).filter(|_| !view.pushed_images().is_empty())?;
     // Two managers may have tagged at once.
-    view.pushed_images().iter().filter(|image| image.is_tagged && image.name == name).max_by_key(|it| it.meta.version)
+    view.pushed_images()
+        .iter()
+        .filter(|image| image.is_tagged && image.name == name)
+        .max_by_key(|image| image.meta.version)
 }
 
 /// Pins a service's tag if it is that of a pushed image.
@@ -52,7 +55,7 @@ pub fn qualified(name: &str) -> Option<String> {
 pub fn check_architectures(view: &Tables, name: &str, parts: &ImageParts) -> Result<(), Error> {
     let machines = view.nodes().iter().filter_map(|node| node.description.as_ref());
     let nodes: std::collections::BTreeSet<_> =
-        machines.map(|it| types::image_architecture(&it.platform.architecture)).collect();
+        machines.map(|machine| types::image_architecture(&machine.platform.architecture)).collect();
     if nodes.iter().any(|architecture| parts.configs.contains_key(*architecture)) {
         return Ok(());
     }

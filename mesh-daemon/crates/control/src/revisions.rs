@@ -28,8 +28,8 @@ pub fn append(tx: &mut Tx, id: RevisionId, stack: &str, sent: &types::Revision) 
         return Err(Error::bad(format!("the specs have {} bytes, and the limit is {MAX_SPECS_BYTES}", specs.len())));
     }
     let containers = || sent.services.iter().filter_map(|spec| spec.task_template.container_spec.as_ref());
-    let secrets = containers().flat_map(|it| &it.secrets).map(|secret| secret.secret_id.clone());
-    let configs = containers().flat_map(|it| &it.configs).map(|config| config.config_id.clone());
+    let secrets = containers().flat_map(|container| &container.secrets).map(|secret| secret.secret_id.clone());
+    let configs = containers().flat_map(|container| &container.configs).map(|config| config.config_id.clone());
     let revision = Revision {
         id,
         meta: Meta::default(),
@@ -39,7 +39,7 @@ pub fn append(tx: &mut Tx, id: RevisionId, stack: &str, sent: &types::Revision) 
         description: sent.description[..sent.description.floor_char_boundary(MAX_DESCRIPTION_BYTES)].to_owned(),
         outcome: outcome(&sent.outcome)?,
         specs,
-        images: containers().filter_map(|it| pinned_digest(&it.image)).map(str::to_owned).collect(),
+        images: containers().filter_map(|container| pinned_digest(&container.image)).map(str::to_owned).collect(),
         payloads: secrets.chain(configs).collect(),
     };
     let created = summary(&revision);
@@ -50,13 +50,14 @@ pub fn append(tx: &mut Tx, id: RevisionId, stack: &str, sent: &types::Revision) 
 
 /// Sets the outcome of a revision.
 pub fn conclude(tx: &mut Tx, stack: &str, number: u64, word: &str) -> Result<(), Error> {
-    let (outcome, id) = (outcome(word)?, find(tx, stack, number)?.id);
+    let outcome = outcome(word)?;
+    let id = find(tx, stack, number)?.id;
     Ok(tx.modify::<Revision>(id, |revision| revision.outcome = outcome)?)
 }
 
 /// Removes the revisions and deployments of a stack.
 pub fn forget(tx: &mut Tx, stack: &str) -> Result<(), Error> {
-    deployments::of_stack(tx, stack).iter().try_for_each(|it| deployments::remove(tx, it))?;
+    deployments::of_stack(tx, stack).iter().try_for_each(|deployment| deployments::remove(tx, deployment))?;
     let ids: Vec<_> = revisions_of(tx, stack).iter().map(|revision| revision.id).collect();
     Ok(ids.into_iter().try_for_each(|id| tx.remove::<Revision>(id))?)
 }
@@ -78,7 +79,11 @@ pub fn summary(revision: &Revision) -> types::Revision {
         number: revision.number,
         created_at: revision.meta.created_at.to_string(),
         description: revision.description.clone(),
-        outcome: OUTCOMES.into_iter().filter(|(it, _)| *it == revision.outcome).map(|(_, name)| name).collect(),
+        outcome: OUTCOMES
+            .into_iter()
+            .filter(|(outcome, _)| *outcome == revision.outcome)
+            .map(|(_, name)| name)
+            .collect(),
         payloads: revision.payloads.iter().cloned().collect(),
         ..types::Revision::default()
     }

@@ -124,7 +124,8 @@ fn networks(networks: &[types::NetworkAttachmentConfig]) -> Result<Vec<NetworkAt
     let mut all: Vec<NetworkAttachmentSpec> = Vec::new();
     for network in networks {
         let network_id = network.target.parse().map_err(|_| Error::not_found("network", &network.target))?;
-        let (aliases, driver_options) = (network.aliases.clone(), network.driver_opts.clone());
+        let aliases = network.aliases.clone();
+        let driver_options = network.driver_opts.clone();
         match all.iter_mut().find(|earlier| earlier.network_id == network_id) {
             Some(earlier) => earlier.aliases.extend(aliases),
             None => all.push(NetworkAttachmentSpec { network_id, aliases, driver_options, addresses: Vec::new() }),

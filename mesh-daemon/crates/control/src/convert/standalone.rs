@@ -342,7 +342,8 @@ fn restart(policy: &types::HostRestartPolicy) -> Result<Restart, Error> {
 fn mergeable(ports: Vec<Port>) -> Result<Vec<Port>, Error> {
     let mut first = std::collections::BTreeMap::new();
     for port in ports.iter().filter(|port| port.published_port != 0 && !port.is_on_loopback()) {
-        let (number, kind) = (port.published_port, (port.target_port, port.host_ip.is_some()));
+        let number = port.published_port;
+        let kind = (port.target_port, port.host_ip.is_some());
         if *first.entry((port.protocol, number)).or_insert(kind) != kind {
             return Err(Error::bad(format!(
                 "host port {number} is bound twice: the bindings need different addresses and the same container port"

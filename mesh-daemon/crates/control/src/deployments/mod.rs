@@ -27,8 +27,10 @@ const MAX_COLLECTED: usize = 64;
 
 /// Oldest first.
 pub(crate) fn of_stack(view: &Tables, stack: &str) -> Vec<Arc<Deployment>> {
-    let mut all = Vec::from_iter(view.deployments().iter().filter(|it| it.stack.eq_ignore_ascii_case(stack)).cloned());
-    all.sort_by_key(|it| it.number);
+    let mut all = Vec::from_iter(
+        view.deployments().iter().filter(|deployment| deployment.stack.eq_ignore_ascii_case(stack)).cloned(),
+    );
+    all.sort_by_key(|deployment| deployment.number);
     all
 }
 
@@ -46,7 +48,7 @@ pub(crate) fn recovered_at(view: &Tables) -> Option<Timestamp> {
     Some(view.cluster()?.recovery.as_ref()?.at)
 }
 
-/// After a recovery the store may lack steps that were taken, and a migration must not repeat unasked.
+/// Whether a deployment is paused. After a recovery the store may lack steps that were taken, and a migration must not repeat unasked.
 pub(super) fn is_paused(view: &Tables, deployment: &Deployment, progress: &Progress) -> bool {
     deployment.is_open && deployment.recovered_at != recovered_at(view) && !progress.is_stopped()
 }
@@ -58,7 +60,7 @@ pub fn activate(tx: &mut Tx, id: DeploymentId, stack: &str, parts: &[DeploymentP
     }
     parts.iter().try_for_each(|part| tx.require::<DeploymentPart>(*part))?;
     let earlier = of_stack(tx, stack);
-    earlier.iter().rev().skip(KEPT_DEPLOYMENTS).filter(|it| !it.is_open).try_for_each(|it| remove(tx, it))?;
+    earlier.iter().rev().skip(KEPT_DEPLOYMENTS).filter(|old| !old.is_open).try_for_each(|old| remove(tx, old))?;
     supersede(tx, stack)?;
     let number = earlier.last().map_or(1, |last| last.number + 1);
     let deployment = Deployment {
@@ -78,7 +80,7 @@ pub fn activate(tx: &mut Tx, id: DeploymentId, stack: &str, parts: &[DeploymentP
 /// Stops the open deployments of a stack, because another one begins.
 pub fn supersede(tx: &mut Tx, stack: &str) -> Result<(), Error> {
     let why = "another deployment of the stack has begun";
-    of_stack(tx, stack).iter().try_for_each(|it| stop(tx, it, DeploymentState::Superseded, why))
+    of_stack(tx, stack).iter().try_for_each(|deployment| stop(tx, deployment, DeploymentState::Superseded, why))
 }
 
 /// Makes an open deployment tidy up, and end as `end`.
@@ -108,38 +110,48 @@ pub(crate) fn remove(tx: &mut Tx, deployment: &Deployment) -> Result<(), Error> 
 /// Removes abandoned parts, and the deployments of stacks that have no services, as after `docker stack rm`.
 pub fn collect(tx: &mut Tx, now: Timestamp) -> Result<(), Error> {
     let view = Tables::clone(tx);
-    let used = BTreeSet::from_iter(view.deployments().iter().flat_map(|it| &it.parts));
+    let used = BTreeSet::from_iter(view.deployments().iter().flat_map(|deployment| &deployment.parts));
     let parts = view
         .deployment_parts()
         .iter()
-        .filter(|it| !used.contains(&it.id) && now.duration_since(it.meta.created_at) > STAGING_TIMEOUT);
-    parts.take(MAX_COLLECTED).try_for_each(|it| tx.remove::<DeploymentPart>(it.id))?;
+        .filter(|part| !used.contains(&part.id) && now.duration_since(part.meta.created_at) > STAGING_TIMEOUT);
+    parts.take(MAX_COLLECTED).try_for_each(|part| tx.remove::<DeploymentPart>(part.id))?;
     let stacks = stacks(&view);
-    let ended = view.deployments().iter().filter(|it| !it.is_open && now.duration_since(it.meta.updated_at) > MIN_AGE);
-    ended.filter(|it| !stacks.contains(&it.stack)).take(MAX_COLLECTED).try_for_each(|it| remove(tx, it))
+    let ended = view
+        .deployments()
+        .iter()
+        .filter(|deployment| !deployment.is_open && now.duration_since(deployment.meta.updated_at) > MIN_AGE);
+    ended
+        .filter(|deployment| !stacks.contains(&deployment.stack))
+        .take(MAX_COLLECTED)
+        .try_for_each(|deployment| remove(tx, deployment))
 }
 
 fn stacks(view: &Tables) -> BTreeSet<&String> {
-    view.services().iter().filter_map(|it| it.spec.annotations.labels.get(STACK_LABEL)).collect()
+    view.services().iter().filter_map(|service| service.spec.annotations.labels.get(STACK_LABEL)).collect()
 }
 
 /// What the planner sees of a stack. The services that are unchanged since an `earlier` look are not converted again.
 pub fn world(view: &Tables, stack: &str, earlier: &World, now: Timestamp) -> World {
     let mut services = BTreeMap::new();
-    for it in
-        view.services().iter().filter(|it| it.spec.annotations.labels.get(STACK_LABEL).is_some_and(|it| it == stack))
+    for stored in view
+        .services()
+        .iter()
+        .filter(|service| service.spec.annotations.labels.get(STACK_LABEL).is_some_and(|label| label == stack))
     {
-        let name = &it.spec.annotations.name;
-        let known = earlier.services.get(name).filter(|known| known.service.version.index == it.meta.version.0);
-        let service = known.map_or_else(|| Arc::new(convert::service(it)), |known| Arc::clone(&known.service));
-        services.insert(name.clone(), Live { service, condition: condition::of(view, it, now) });
+        let name = &stored.spec.annotations.name;
+        let known = earlier.services.get(name).filter(|known| known.service.version.index == stored.meta.version.0);
+        let service = known.map_or_else(|| Arc::new(convert::service(stored)), |known| Arc::clone(&known.service));
+        services.insert(name.clone(), Live { service, condition: condition::of(view, stored, now) });
     }
-    let rules =
-        view.networks().iter().map(|it| (it.spec.annotations.name.clone(), rule_of(&it.spec.annotations.labels)));
+    let rules = view
+        .networks()
+        .iter()
+        .map(|network| (network.spec.annotations.name.clone(), rule_of(&network.spec.annotations.labels)));
     World {
         services,
         rules: rules.collect(),
-        names: view.services().iter().map(|it| it.spec.annotations.name.clone()).collect(),
+        names: view.services().iter().map(|service| service.spec.annotations.name.clone()).collect(),
     }
 }
 
@@ -163,9 +175,11 @@ pub fn describe(
 /// The last deployment of each stack, without its log.
 pub fn latest(view: &Tables) -> impl Iterator<Item = types::Deployment> {
     let mut all = Vec::from_iter(view.deployments().iter());
-    all.sort_by_key(|it| it.number);
-    BTreeMap::from_iter(all.into_iter().map(|it| (&it.stack, it))).into_values().filter_map(|it| {
-        let progress = progress(it).ok()?;
-        Some(describe(view, it, &progress, progress.summary()))
-    })
+    all.sort_by_key(|deployment| deployment.number);
+    BTreeMap::from_iter(all.into_iter().map(|deployment| (&deployment.stack, deployment))).into_values().filter_map(
+        |deployment| {
+            let progress = progress(deployment).ok()?;
+            Some(describe(view, deployment, &progress, progress.summary()))
+        },
+    )
 }

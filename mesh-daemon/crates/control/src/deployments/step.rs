@@ -53,21 +53,27 @@ impl Driver {
         now: Timestamp,
         elapsed: Duration,
     ) -> Result<Option<Step<'_>>, Error> {
-        let (stack, before) = (&deployment.stack, super::progress(deployment)?);
-        let is_first =
-            super::of_stack(view, stack).iter().find(|it| it.is_open).is_some_and(|it| it.id == deployment.id);
+        let stack = &deployment.stack;
+        let before = super::progress(deployment)?;
+        let is_first = super::of_stack(view, stack)
+            .iter()
+            .find(|other| other.is_open)
+            .is_some_and(|open| open.id == deployment.id);
         if !is_first || super::is_paused(view, deployment, &before) {
             return Ok(None);
         }
         let request = self.request.take().map_or_else(|| super::request(view, deployment), Ok)?;
         self.world = super::world(view, stack, &self.world, now);
-        let (request, world, mut progress) = (&*self.request.insert(request), &self.world, before.clone());
+        let request = &*self.request.insert(request);
+        let world = &self.world;
+        let mut progress = before.clone();
         self.warnings.iter().for_each(|warning| progress.warn(warning.clone()));
         let mut changes = Planner { stack, request, world, progress: &mut progress }.changes(&mut self.timers, elapsed);
         let mut writes = changes.iter().enumerate().filter(|(_, change)| !matches!(change, Change::Keep(_)));
         let count = writes.nth(MAX_WRITES).map_or(usize::MAX, |(at, _)| at);
         changes.truncate(count);
-        let (is_due, deployment) = (progress != before || !changes.is_empty(), Arc::clone(deployment));
+        let is_due = progress != before || !changes.is_empty();
+        let deployment = Arc::clone(deployment);
         Ok(is_due.then(|| Step { deployment, request, world, progress, changes, found: BTreeMap::new() }))
     }
 }
@@ -75,7 +81,8 @@ impl Driver {
 impl Step<'_> {
     /// Makes as many of the changes as fit. Fails if another writer has come first.
     pub fn commit(&self, tx: &mut Tx, random: &dyn Fn() -> u128, now: Timestamp) -> Result<(), Error> {
-        let (empty, mut count) = (tx.clone(), self.changes.len());
+        let empty = tx.clone();
+        let mut count = self.changes.len();
         loop {
             match (self.write(tx, &self.changes[..count], random, now), self.changes.first()) {
                 (Err(error), Some(first)) if is_full(&error) => {
@@ -96,8 +103,9 @@ impl Step<'_> {
     }
 
     fn write(&self, tx: &mut Tx, changes: &[Change], random: &dyn Fn() -> u128, now: Timestamp) -> Result<(), Error> {
-        let is_seen = |name: &String, seen: u64| tx.services().named(name).is_some_and(|it| it.spec_version.0 <= seen);
-        if !self.world.services.iter().all(|(name, it)| is_seen(name, it.service.version.index)) {
+        let is_seen =
+            |name: &String, seen: u64| tx.services().named(name).is_some_and(|service| service.spec_version.0 <= seen);
+        if !self.world.services.iter().all(|(name, live)| is_seen(name, live.service.version.index)) {
             return Err(mesh_store::Error::OutOfSequence.into());
         }
         let mut progress = self.progress.clone();
@@ -131,15 +139,18 @@ impl Step<'_> {
         id: u128,
         now: Timestamp,
     ) -> Result<Applied, Error> {
-        let (stack, mut applied) = (&self.deployment.stack, Applied::default());
+        let stack = &self.deployment.stack;
+        let mut applied = Applied::default();
         match change {
             Change::Record(revision) => {
                 applied.revision = Some(revisions::append(tx, RevisionId::from_u128(id), stack, revision)?.number)
             }
             Change::Conclude(number, outcome) => revisions::conclude(tx, stack, *number, outcome)?,
             Change::Put(spec, purpose, auth) => {
-                let (id, none) = (self.id_of(&spec.name).unwrap_or(ServiceId::from_u128(id)), Survey::default());
-                let (origin, found) = (Origin::of(spec, Some(*purpose)), self.found.get(&spec.name).unwrap_or(&none));
+                let id = self.id_of(&spec.name).unwrap_or(ServiceId::from_u128(id));
+                let none = Survey::default();
+                let origin = Origin::of(spec, Some(*purpose));
+                let found = self.found.get(&spec.name).unwrap_or(&none);
                 let groups = &Vec::from_iter(self.request.release.services.values().filter_map(volumes_of));
                 return Put { id, spec, origin, auth: auth.as_deref(), found, groups }.apply(tx, names, now);
             }
@@ -152,7 +163,9 @@ impl Step<'_> {
                 network.spec.annotations.labels.extend(rule.clone());
                 access_rules::check_network(&network.spec, Some(&before.spec.annotations.labels))?;
                 applied.warnings.extend(
-                    access_rules::network_doubts(tx, &network.spec, names).iter().map(|it| format!("WARNING: {it}")),
+                    access_rules::network_doubts(tx, &network.spec, names)
+                        .iter()
+                        .map(|doubt| format!("WARNING: {doubt}")),
                 );
                 tx.update(network)?;
             }
@@ -160,14 +173,14 @@ impl Step<'_> {
         Ok(applied)
     }
 
-    /// Whether it may cut clients off.
+    /// Whether the step may cut clients off.
     pub fn changes_rules(&self) -> bool {
         self.changes.iter().any(|change| match change {
             Change::Put(spec, ..) => self
                 .world
                 .services
                 .get(&spec.name)
-                .is_some_and(|it| !access_rules::has_same_rule(&it.service.spec.labels, &spec.labels)),
+                .is_some_and(|live| !access_rules::has_same_rule(&live.service.spec.labels, &spec.labels)),
             Change::Relabel(..) => true,
             Change::Record(_) | Change::Conclude(..) | Change::Keep(_) | Change::Remove(_) => false,
         })

@@ -42,17 +42,17 @@ pub fn change(tx: &mut Tx, change: impl FnOnce(&mut Option<Import>)) -> Result<(
 /// Whether all groups run on mesh.
 pub fn has_moved(view: &Tables) -> bool {
     let groups = view.import_groups();
-    groups.iter().any(|it| it.is_last) && groups.iter().all(|it| it.phase == Phase::Moved)
+    groups.iter().any(|group| group.is_last) && groups.iter().all(|group| group.phase == Phase::Moved)
 }
 
 fn check_finish(view: &Tables, goal: Goal, now: jiff::Timestamp) -> Result<(), Error> {
     if goal == Goal::Undo || !has_moved(view) {
         return Err(Error::precondition("not all services have moved to mesh: run `meshctl import swarm` first"));
     }
-    let imported = view.services().iter().filter(|it| it.imported.is_some());
-    let mut unwell = imported.filter(|it| !condition::of(view, it, now).state.has_converged());
-    unwell.next().map_or(Ok(()), |it| {
-        let name = &it.spec.annotations.name;
+    let imported = view.services().iter().filter(|service| service.imported.is_some());
+    let mut unwell = imported.filter(|service| !condition::of(view, service, now).state.has_converged());
+    unwell.next().map_or(Ok(()), |service| {
+        let name = &service.spec.annotations.name;
         Err(Error::precondition(format!("service {name} has not converged: see `meshctl service ps {name}`")))
     })
 }
@@ -68,7 +68,7 @@ pub fn set_goal(tx: &mut Tx, goal: Goal, now: jiff::Timestamp) -> Result<(), Err
         (before, Goal::Finish) => check_finish(tx, before, now)?,
     }
     let recovered_at = recovered_at(tx);
-    change(tx, |it| *it = Some(Import { goal, recovered_at, ..import }))
+    change(tx, |stored| *stored = Some(Import { goal, recovered_at, ..import }))
 }
 
 /// Checks the plans of the groups, and returns the groups in the order in which they are stored.
@@ -78,8 +78,8 @@ pub fn new_groups(
     mut plans: Vec<types::ImportGroup>,
     random: impl Fn() -> u128,
 ) -> Result<Vec<ImportGroup>, Error> {
-    plans.sort_by_key(|it| it.is_last);
-    if goal != Goal::Import || plans.iter().filter(|it| it.is_last).count() != 1 {
+    plans.sort_by_key(|plan| plan.is_last);
+    if goal != Goal::Import || plans.iter().filter(|plan| plan.is_last).count() != 1 {
         return Err(Error::bad("groups need the goal import, and exactly one of them must be the last"));
     }
     let mut groups = Vec::new();
@@ -87,22 +87,27 @@ pub fn new_groups(
         for service in &plan.services {
             let mut pinned = service.spec.clone();
             pushed_images::pin(view, &mut pinned);
-            if let Some(it) = service.spec.task_template.container_spec.as_ref().filter(|_| pinned != service.spec) {
+            if let Some(container) =
+                service.spec.task_template.container_spec.as_ref().filter(|_| pinned != service.spec)
+            {
                 return Err(Error::precondition(format!(
                     "an image {0} was pushed to mesh, and would replace Docker's: run `meshctl image rm --pushed {0}`",
-                    it.image
+                    container.image
                 )));
             }
         }
-        if let Some(it) = plan.services.iter().find(|it| view.services().named(&it.spec.name).is_some()) {
-            return Err(Error::precondition(format!("mesh has a service {} already: remove it", it.spec.name)));
+        if let Some(taken) = plan.services.iter().find(|planned| view.services().named(&planned.spec.name).is_some()) {
+            return Err(Error::precondition(format!("mesh has a service {} already: remove it", taken.spec.name)));
         }
         let bytes = serde_json::to_vec(&plan)?;
         if bytes.len() > MAX_GROUP_BYTES {
             return Err(Error::bad(format!("the specs of {} have more than {MAX_GROUP_BYTES} bytes", plan.name)));
         }
-        let (id, meta, phase) = (ImportGroupId::from_u128(random()), Meta::default(), Phase::Waiting);
-        let (types::ImportGroup { name, is_last, .. }, none) = (plan, String::new());
+        let id = ImportGroupId::from_u128(random());
+        let meta = Meta::default();
+        let phase = Phase::Waiting;
+        let types::ImportGroup { name, is_last, .. } = plan;
+        let none = String::new();
         groups.push(ImportGroup {
             id,
             meta,
@@ -120,11 +125,12 @@ pub fn new_groups(
 /// Begins an import of these hosts, in place of one in which nothing moves.
 pub fn open(tx: &mut Tx, hosts: &[Host]) -> Result<(), Error> {
     let all = Vec::from_iter(tx.import_groups().iter().cloned());
-    if of(tx).is_some_and(|it| !turns::is_replaceable(it.goal, &all)) {
+    if of(tx).is_some_and(|import| !turns::is_replaceable(import.goal, &all)) {
         return Err(Error::precondition("another import is under way: repeat the command to watch it"));
     }
     // Without a last group, none of the others begins.
-    all.iter().filter(|it| it.is_last).try_for_each(|it| tx.remove::<ImportGroup>(it.id))?;
-    let (hosts, recovered_at) = (hosts.to_vec(), recovered_at(tx));
-    change(tx, |it| *it = Some(Import { goal: Goal::Import, hosts, recovered_at, waits: String::new() }))
+    all.iter().filter(|group| group.is_last).try_for_each(|group| tx.remove::<ImportGroup>(group.id))?;
+    let hosts = hosts.to_vec();
+    let recovered_at = recovered_at(tx);
+    change(tx, |stored| *stored = Some(Import { goal: Goal::Import, hosts, recovered_at, waits: String::new() }))
 }

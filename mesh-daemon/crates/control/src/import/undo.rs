@@ -45,28 +45,35 @@ impl fmt::Display for Claim {
 }
 
 fn claims(spec: &ServiceSpec) -> impl Iterator<Item = Claim> {
-    let mounts = spec.task_template.container_spec.iter().flat_map(|it| &it.mounts).filter(|it| !it.source.is_empty());
+    let mounts = spec
+        .task_template
+        .container_spec
+        .iter()
+        .flat_map(|container| &container.mounts)
+        .filter(|mount| !mount.source.is_empty());
     let of_mounts = mounts.flat_map(|mount| {
-        let options = mount.volume_options.as_ref().and_then(|it| it.driver_config.as_ref());
+        let options = mount.volume_options.as_ref().and_then(|volume| volume.driver_config.as_ref());
         let (volume, path) = match mount.effective_kind() {
-            "volume" => {
-                (Some(&mount.source), options.and_then(|it| it.options.get("device")).filter(|it| it.contains('/')))
-            }
-            "bind" => (None, Some(&mount.source).filter(|it| !it.ends_with(".sock"))),
+            "volume" => (
+                Some(&mount.source),
+                options.and_then(|driver| driver.options.get("device")).filter(|device| device.contains('/')),
+            ),
+            "bind" => (None, Some(&mount.source).filter(|source| !source.ends_with(".sock"))),
             _ => (None, None),
         };
         [volume.cloned().map(Claim::Volume), path.filter(|_| !mount.read_only).cloned().map(Claim::Path)]
     });
-    let ports = spec.endpoint_spec.iter().flat_map(|it| &it.ports).filter(|it| it.published_port != 0);
+    let ports = spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports).filter(|port| port.published_port != 0);
     let protocol = |name: &str| if name.is_empty() { "tcp" } else { name }.to_owned();
-    of_mounts.flatten().chain(ports.map(move |it| Claim::Port(it.published_port, protocol(&it.protocol))))
+    of_mounts.flatten().chain(ports.map(move |port| Claim::Port(port.published_port, protocol(&port.protocol))))
 }
 
 /// Refuses if Docker's old specs may not fit the data that mesh's services have written, or if a service that stays on mesh has a [`Claim`]
 /// of theirs.
 pub(super) fn check(view: &Tables, import: &Import) -> Result<(), Error> {
-    let (mut reasons, mut restored) = (Vec::new(), Vec::new());
-    for group in view.import_groups().iter().filter(|it| matches!(it.phase, Phase::Starting | Phase::Moved)) {
+    let mut reasons = Vec::new();
+    let mut restored = Vec::new();
+    for group in view.import_groups().iter().filter(|group| matches!(group.phase, Phase::Starting | Phase::Moved)) {
         let plan = plan_of(group)?;
         for planned in &plan.services {
             let (name, Some(live)) = (&planned.spec.name, view.services().named(&planned.spec.name)) else { continue };
@@ -85,25 +92,27 @@ pub(super) fn check(view: &Tables, import: &Import) -> Result<(), Error> {
             }
             for (slot, home) in &planned.imported.homes {
                 let slot_now = mesh_volume::Slot::of_service(live, *slot);
-                let now = slot_now.and_then(|it| Some(mesh_volume::Registry::new(view).home_node(&it)?.0));
+                let now =
+                    slot_now.and_then(|slot| mesh_volume::Registry::new(view).home_node(&slot).map(|(node, _)| node));
                 if now.is_some_and(|now| now != *home) {
                     reasons.push(format!("{name}.{slot} has left its node: return with `meshctl volume choose`"));
                 }
             }
         }
-        restored.extend(plan.services.iter().flat_map(|it| claims(&it.spec)));
+        restored.extend(plan.services.iter().flat_map(|service| claims(&service.spec)));
         restored.extend(plan.volumes.into_iter().map(Claim::Volume));
     }
-    let planned = view.import_groups().iter().map(|it| plan_of(it)).collect::<Result<Vec<_>, _>>()?;
-    let planned = BTreeSet::from_iter(planned.iter().flat_map(|it| &it.services).map(|it| &it.spec.name));
-    for other in view.services().iter().filter(|it| !planned.contains(&it.spec.annotations.name)) {
+    let planned = view.import_groups().iter().map(|group| plan_of(group)).collect::<Result<Vec<_>, _>>()?;
+    let planned = BTreeSet::from_iter(planned.iter().flat_map(|plan| &plan.services).map(|service| &service.spec.name));
+    for other in view.services().iter().filter(|service| !planned.contains(&service.spec.annotations.name)) {
         let spec = convert::service(other).spec;
-        if let Some(claim) = claims(&spec).find(|own| restored.iter().any(|it| it.overlaps(own))) {
+        if let Some(claim) = claims(&spec).find(|own| restored.iter().any(|claim| claim.overlaps(own))) {
             reasons.push(format!("service {} is not Docker's, and has {claim}: remove it", spec.name));
         }
     }
-    let is_away = |it: &&Host| view.nodes().get(it.node).is_some_and(|it| it.status.state == NodeState::Down);
-    reasons.extend(import.hosts.iter().filter(is_away).map(|it| format!("node {} is down: bring it back", it.name)));
+    let is_away = |host: &&Host| view.nodes().get(host.node).is_some_and(|node| node.status.state == NodeState::Down);
+    reasons
+        .extend(import.hosts.iter().filter(is_away).map(|host| format!("node {} is down: bring it back", host.name)));
     if reasons.is_empty() {
         return Ok(());
     }
@@ -114,10 +123,13 @@ pub(super) fn check(view: &Tables, import: &Import) -> Result<(), Error> {
 }
 
 fn change(before: &ServiceSpec, now: &ServiceSpec) -> Option<&'static str> {
-    let [before, now] = [before, now].map(|it| it.task_template.container_spec.clone().unwrap_or_default());
+    let [before, now] = [before, now].map(|spec| spec.task_template.container_spec.clone().unwrap_or_default());
     let [secrets, mounts] = [
-        [&before, &now].map(|it| BTreeSet::from_iter(it.secrets.iter().map(|it| [&*it.secret_id, ""]))),
-        [&before, &now].map(|it| BTreeSet::from_iter(it.mounts.iter().map(|it| [&*it.source, &*it.target]))),
+        [&before, &now]
+            .map(|container| BTreeSet::from_iter(container.secrets.iter().map(|secret| [&*secret.secret_id, ""]))),
+        [&before, &now].map(|container| {
+            BTreeSet::from_iter(container.mounts.iter().map(|mount| [&*mount.source, &*mount.target]))
+        }),
     ];
     let changes = [
         ("images", before.image != now.image),
@@ -129,9 +141,9 @@ fn change(before: &ServiceSpec, now: &ServiceSpec) -> Option<&'static str> {
 
 /// The former number of replicas, if there are more now and each has a volume of its own.
 fn has_added_slots(before: &ServiceSpec, now: &ServiceSpec) -> Option<u64> {
-    let mut mounts = now.task_template.container_spec.iter().flat_map(|it| &it.mounts);
-    let is_per_slot = mounts.any(|it| it.effective_kind() == "volume" && it.source.contains(".Task.Slot"));
-    let [before, now] = [before, now].map(|it| it.mode.replicated.as_ref()?.replicas);
+    let mut mounts = now.task_template.container_spec.iter().flat_map(|container| &container.mounts);
+    let is_per_slot = mounts.any(|mount| mount.effective_kind() == "volume" && mount.source.contains(".Task.Slot"));
+    let [before, now] = [before, now].map(|spec| spec.mode.replicated.as_ref()?.replicas);
     before.filter(|_| is_per_slot && now > before)
 }
 
@@ -142,13 +154,14 @@ pub fn at_homes(mut spec: ServiceSpec, service: &ImportService, hosts: &[Host]) 
     let wanted = match &homes[..] {
         _ if homes.is_empty() || others.is_empty() => return spec,
         [home] => vec![format!("node.id=={}", home.docker_node)],
-        _ => others.iter().map(|it| format!("node.id!={}", it.docker_node)).collect(),
+        _ => others.iter().map(|host| format!("node.id!={}", host.docker_node)).collect(),
     };
     let constraints = &mut spec.task_template.placement.get_or_insert_default().constraints;
-    let names_node =
-        |text: &String| mesh_model::constraint::Constraint::parse(text).is_ok_and(|it| it.names_one_node());
+    let names_node = |text: &String| {
+        mesh_model::constraint::Constraint::parse(text).is_ok_and(|constraint| constraint.names_one_node())
+    };
     if !constraints.iter().any(names_node) {
-        let new = Vec::from_iter(wanted.into_iter().filter(|it| !constraints.contains(it)));
+        let new = Vec::from_iter(wanted.into_iter().filter(|constraint| !constraints.contains(constraint)));
         constraints.extend(new);
     }
     spec
@@ -172,7 +185,8 @@ fn swarm_is_led_to_the_data_by_constraints() {
         (&[1, 3], "node.id!=d2", "node.id!=d2"),
         (&[1, 2, 3], "", ""),
     ] {
-        let (mut service, mut spec) = (ImportService::default(), ServiceSpec::default());
+        let mut service = ImportService::default();
+        let mut spec = ServiceSpec::default();
         service.imported.homes = (1..).zip(homes.iter().copied().map(node)).collect();
         spec.task_template.placement.get_or_insert_default().constraints =
             before.split_whitespace().map(str::to_owned).collect();
@@ -186,7 +200,7 @@ fn only_added_replicas_with_volumes_of_their_own_hold_an_undo_up() {
     for (source, now, expected) in [("v{{.Task.Slot}}", 3, Some(2)), ("v{{.Task.Slot}}", 2, None), ("v", 3, None)] {
         let task = serde_json::json!({"ContainerSpec": {"Mounts": [{"Type": "volume", "Source": source}]}});
         let spec = |count| serde_json::json!({"TaskTemplate": task, "Mode": {"Replicated": {"Replicas": count}}});
-        let [before, now] = [2, now].map(|it| serde_json::from_value(spec(it)).unwrap());
+        let [before, now] = [2, now].map(|replicas| serde_json::from_value(spec(replicas)).unwrap());
         assert_eq!(has_added_slots(&before, &now), expected, "{source}");
     }
 }
@@ -212,7 +226,7 @@ fn a_service_that_stays_may_share_no_volume_port_or_written_path_with_dockers() 
         (bind("/", true), 80, "port 80/tcp"),
     ] {
         let other = spec(&mount, port);
-        let found = claims(&other).find(|own| claims(&restored).any(|it| it.overlaps(own)));
-        assert_eq!(found.map(|it| it.to_string()).unwrap_or_default(), expected);
+        let found = claims(&other).find(|own| claims(&restored).any(|claim| claim.overlaps(own)));
+        assert_eq!(found.map(|claim| claim.to_string()).unwrap_or_default(), expected);
     }
 }

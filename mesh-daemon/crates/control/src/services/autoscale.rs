@@ -67,7 +67,8 @@ pub(super) fn carry_count(before: &Service, service: &mut Service, now: Timestam
 
 /// What a client should know after it has asked for `sent` replicas.
 pub(super) fn notice(before: &Service, service: &Service, sent: Option<u64>) -> Option<String> {
-    let (name, replicas) = (&service.spec.annotations.name, service.replicas()?);
+    let name = &service.spec.annotations.name;
+    let replicas = service.replicas()?;
     let notice = match service.spec.autoscale() {
         None if before.is_asleep() && replicas == 0 => {
             "was asleep, and stays at 0 replicas until you scale it".to_owned()
@@ -88,7 +89,8 @@ pub(super) fn notice(before: &Service, service: &Service, sent: Option<u64>) -> 
 
 /// Labels without effect.
 pub(super) fn warning(spec: &ServiceSpec) -> Option<String> {
-    let (name, labels) = (&spec.annotations.name, &spec.annotations.labels);
+    let name = &spec.annotations.name;
+    let labels = &spec.annotations.labels;
     let find = |labels: &mesh_model::meta::Labels| labels.keys().find(|label| label.starts_with(PREFIX)).cloned();
     let why = match (spec.autoscale(), find(labels), find(&spec.task.container.labels)) {
         (Some(policy), ..) if policy.sleeps() && spec.networks().is_empty() && spec.endpoint.ports.is_empty() => {
@@ -113,7 +115,8 @@ pub(super) fn warning(spec: &ServiceSpec) -> Option<String> {
 fn out_of_reach(policy: &Policy, spec: &ServiceSpec) -> Option<Metric> {
     let limits = &spec.task.resources.limits;
     let limits = [(Metric::Cpu, limits.nano_cpus / 1_000_000), (Metric::Memory, limits.memory_bytes)];
-    let is_capped =
-        |metric, limit| limit > 0 && policy.targets.get(&metric).is_some_and(|it| i128::from(*it) >= i128::from(limit));
+    let is_capped = |metric, limit| {
+        limit > 0 && policy.targets.get(&metric).is_some_and(|target| i128::from(*target) >= i128::from(limit))
+    };
     limits.into_iter().find(|(metric, limit)| is_capped(*metric, *limit)).map(|(metric, _)| metric)
 }

@@ -27,7 +27,8 @@ const DOCKER_PROGRAMS: [&str; 2] = ["dockerd", "docker-proxy"];
 /// Checks a spec against the other objects; `id` is the service it is for, if that exists already.
 pub(super) fn check(tables: &Tables, id: Option<ServiceId>, spec: &ServiceSpec) -> Result<(), Error> {
     let others = || tables.services().iter().filter(|service| Some(service.id) != id);
-    let (wanted, has) = (spec.endpoint.ports.len(), id.and_then(|id| tables.services().get(id)));
+    let wanted = spec.endpoint.ports.len();
+    let has = id.and_then(|id| tables.services().get(id));
     let given: usize = others().map(|service| service.spec.endpoint.ports.len()).sum();
     if given + wanted > MAX_PORTS && has.is_none_or(|has| has.spec.endpoint.ports.len() < wanted) {
         return Err(Error::invalid(format!(
@@ -56,7 +57,10 @@ fn all_ports(spec: &ServiceSpec) -> impl Iterator<Item = &Port> {
 pub(super) fn check_ingress(tables: &Tables, spec: &ServiceSpec) -> Result<(), Error> {
     let publishes = spec.endpoint.ports.iter().any(|port| port.publish_mode == PublishMode::Ingress);
     let mut own = spec.networks().iter().filter_map(|network| tables.networks().get(network.network_id));
-    if !publishes || own.any(|it| !it.spec.internal) || tables.networks().iter().any(|it| it.spec.ingress) {
+    if !publishes
+        || own.any(|network| !network.spec.internal)
+        || tables.networks().iter().any(|network| network.spec.ingress)
+    {
         return Ok(());
     }
     Err(Error::precondition("service needs ingress network, but no ingress network is present"))
@@ -101,15 +105,17 @@ pub(super) fn check_reserved_ports(published: &BTreeMap<(Protocol, u16), &Port>,
 /// Rejects a newly published port that would take the clients of a host's program, such as sshd. Nodes check those in host mode.
 pub(super) fn check_listeners(tables: &Tables, spec: &ServiceSpec, current: Option<&Service>) -> Result<(), Error> {
     // The listeners of a service that leaves the host's network are its own.
-    if current.is_some_and(|it| it.spec.networks().iter().any(|network| network.network_id == HOST_ID)) {
+    if current.is_some_and(|service| service.spec.networks().iter().any(|network| network.network_id == HOST_ID)) {
         return Ok(());
     }
     let listeners = listener::Listeners::of(tables.nodes().iter().map(AsRef::as_ref));
-    let had = BTreeSet::from_iter(current.iter().flat_map(|it| listeners.shadowed_by(&it.spec)).map(|(port, _)| port));
+    let had = BTreeSet::from_iter(
+        current.iter().flat_map(|service| listeners.shadowed_by(&service.spec)).map(|(port, _)| port),
+    );
     let is_importing = tables.cluster().is_some_and(|cluster| cluster.import.is_some());
     let mut new = listeners.shadowed_by(spec).filter(|(port, _)| !had.contains(port));
     let Some(((protocol, number), first)) =
-        new.find(|(_, it)| !(is_importing && DOCKER_PROGRAMS.contains(&it.program)))
+        new.find(|(_, listener)| !(is_importing && DOCKER_PROGRAMS.contains(&listener.program)))
     else {
         return Ok(());
     };
@@ -153,7 +159,8 @@ fn check_container_ports(
 
 /// Checks that the service still fits after the allocator has copied its ports into the endpoint.
 pub(super) fn check_size(service: &Service) -> Result<(), Error> {
-    let (spec, ports) = (service.spec.endpoint.clone(), service.spec.endpoint.ports.clone());
+    let spec = service.spec.endpoint.clone();
+    let ports = service.spec.endpoint.ports.clone();
     let endpoint = Endpoint { spec, ports, ..service.endpoint.clone().unwrap_or_default() };
     let complete = Service { endpoint: Some(endpoint), ..service.clone() };
     let written = serde_json::to_vec(&complete)

@@ -18,7 +18,7 @@ use crate::Error;
 /// Refuses two writers for a service that has said that it keeps data. One that has them already can still be scaled.
 pub(super) fn check(spec: &ServiceSpec, current: Option<&Service>) -> Result<(), Error> {
     let fault = |spec: &ServiceSpec| two_writers(spec).filter(|_| spec.waits());
-    let is_new = |why: &String| current.and_then(|it| fault(&it.spec)).as_ref() != Some(why);
+    let is_new = |why: &String| current.and_then(|service| fault(&service.spec)).as_ref() != Some(why);
     fault(spec)
         .filter(is_new)
         .map_or(Ok(()), |why| Err(Error::invalid(format!("{VOLUMES_LABEL}=wait allows one writer, but {why}"))))
@@ -37,14 +37,15 @@ pub(super) fn admit(
         return Ok(None);
     }
     let mut registry = Registry::new(tx);
-    let was_held = before.is_some_and(|it| registry.is_held(it));
+    let was_held = before.is_some_and(|former| registry.is_held(former));
     let warning =
         registry.admit(before, &service, found, now).map_err(|doubt| Error::precondition(doubt.to_string()))?;
     Change::apply_all(&registry.take_changes(), tx)?;
     // A volume that only the backup's spec has is outdated, and no rollback may return to it.
-    let has_left_data = |it: &ServiceSpec| it.data_sources().any(|had| service.spec.data_sources().all(|it| it != had));
+    let has_left_data =
+        |former: &ServiceSpec| former.data_sources().any(|had| service.spec.data_sources().all(|kept| kept != had));
     if was_held && !registry.is_held(&service) && service.previous_spec.as_deref().is_some_and(has_left_data) {
-        tx.modify::<Service>(id, |it| (it.previous_spec, it.previous_spec_version) = (None, None))?;
+        tx.modify::<Service>(id, |stored| (stored.previous_spec, stored.previous_spec_version) = (None, None))?;
     }
     Ok(warning)
 }
@@ -53,18 +54,23 @@ pub(super) fn admit(
 pub(super) fn check_succession(view: &Tables, removed: &Service, new: &[&Service]) -> Result<(), Error> {
     let runs =
         |task: &&Arc<Task>| task.slot == 1 && task.status.state == TaskState::Running && removed.spec.keeps_data();
-    let mut tasks = view.tasks().by_key(Key::Service(removed.id)).filter(|it| it.desired_state == TaskState::Running);
+    let mut tasks =
+        view.tasks().by_key(Key::Service(removed.id)).filter(|task| task.desired_state == TaskState::Running);
     let Some(node) = tasks.find(runs).and_then(|task| view.nodes().get(task.node_id?)) else { return Ok(()) };
     let is_inherited = |mount: &Mount| {
         let mut had = removed.spec.task.container.shared_writable_mounts();
-        mount.is_passed_on() && !mount.source.contains(".Service.") && had.any(|it| it.source == mount.source)
+        mount.is_passed_on()
+            && !mount.source.contains(".Service.")
+            && had.any(|old_mount| old_mount.source == mount.source)
     };
-    let mut heirs = new
-        .iter()
-        .filter(|it| it.spec.keeps_data() && it.spec.task.container.shared_writable_mounts().any(is_inherited));
-    let starts_there = |it: &&Service| node_matches(node, &it.spec.task.placement.constraints);
+    let mut heirs = new.iter().filter(|service| {
+        service.spec.keeps_data() && service.spec.task.container.shared_writable_mounts().any(is_inherited)
+    });
+    let starts_there = |service: &&Service| node_matches(node, &service.spec.task.placement.constraints);
     let Some(heir) = heirs.clone().next().filter(|_| !heirs.any(starts_there)) else { return Ok(()) };
-    let (old, new, node) = (&removed.spec.annotations.name, &heir.spec.annotations.name, node.name());
+    let old = &removed.spec.annotations.name;
+    let new = &heir.spec.annotations.name;
+    let node = node.name();
     Err(Error::precondition(format!(
         "service {old} runs with its data on node {node}, and {new} would not start there: constrain {new} to that node. If it is not \
          to have that data, remove {old} first"
@@ -73,7 +79,8 @@ pub(super) fn check_succession(view: &Tables, removed: &Service, new: &[&Service
 
 /// The warnings for a service that has just got its spec.
 pub(super) fn warnings(view: &Tables, service: &Service) -> impl Iterator<Item = String> {
-    let (spec, name) = (&service.spec, &service.spec.annotations.name);
+    let spec = &service.spec;
+    let name = &service.spec.annotations.name;
     let registry = &Registry::new(view);
     let has_home = registry.used_by(name).next().is_some();
     [
@@ -114,9 +121,10 @@ fn shares_data(view: &Tables, service: &Service) -> Option<String> {
 
 /// The volume, directory or device to which two mounts both write, and whether several nodes may have that one.
 fn common_place<'a>(own: &'a Mount, other: &Mount) -> Option<(&'a str, bool)> {
-    let ([source, device, subpath], [its_source, its_device, its_subpath]) = (own.location(), other.location());
+    let [source, device, subpath] = own.location();
+    let [its_source, its_device, its_subpath] = other.location();
     let is_nested = Path::new(subpath).starts_with(its_subpath) || Path::new(its_subpath).starts_with(subpath);
-    let options = |mount: &Mount| mount.volume.as_ref().map(|it| it.driver_options.clone());
+    let options = |mount: &Mount| mount.volume.as_ref().map(|volume| volume.driver_options.clone());
     let is_same_device = device == its_device && device.contains('/') && !device.contains(".Service.");
     // An export has its server in the other options.
     let is_shared = is_same_device && (is_disk(device) || is_nested && options(own) == options(other));
@@ -130,7 +138,8 @@ fn shares_with_container(view: &Tables, service: &Service) -> Option<String> {
     let is_running = |task: &&Arc<Task>| task.service_id.is_none() && task.status.state == TaskState::Running;
     let container =
         view.tasks().iter().filter(is_running).find(|task| task.spec.container.places().overlap(&places))?;
-    let (name, node) = (&service.spec.annotations.name, view.nodes().get(container.node_id?)?.name());
+    let name = &service.spec.annotations.name;
+    let node = view.nodes().get(container.node_id?)?.name();
     Some(format!(
         "WARNING: container {} on node {node} writes to a volume or directory of service {name}: on one node the two corrupt a database, and on another the service lacks that data",
         container.name()
@@ -140,7 +149,8 @@ fn shares_with_container(view: &Tables, service: &Service) -> Option<String> {
 /// Warns if the last update has taken a volume with data from the service, or has put another device or subpath under its name.
 fn leaves_data(view: &Registry, service: &Service) -> Option<String> {
     let previous = service.previous_spec.as_ref()?;
-    let (mounts, home) = (&service.spec.task.container.mounts, view.used_by(&service.spec.annotations.name).next());
+    let mounts = &service.spec.task.container.mounts;
+    let home = view.used_by(&service.spec.annotations.name).next();
     let has = |mounts: &[Mount], left: &Mount| mounts.iter().any(|mount| mount.location() == left.location());
     let tasks = || view.tasks().by_key(Key::Service(service.id));
     // A scaling to 0 leaves no tasks to tell.
@@ -168,7 +178,8 @@ fn left_behind(service: &str, source: &str) -> String {
 /// Warns if the last update has left the path of a volume with data uncovered. The program then starts afresh there.
 fn moves_target(service: &Service) -> Option<String> {
     let previous = service.previous_spec.as_ref()?;
-    let (mounts, name) = (&service.spec.task.container.mounts, &service.spec.annotations.name);
+    let mounts = &service.spec.task.container.mounts;
+    let name = &service.spec.annotations.name;
     let had_data = |old: &&Mount| !old.read_only && previous.data_sources().any(|source| source == old.source);
     let is_bare = |old: &&Mount| !mounts.iter().any(|mount| mount.is_at(&old.target));
     previous.task.container.mounts.iter().filter(had_data).filter(is_bare).find_map(|old| {
@@ -184,7 +195,7 @@ fn moves_target(service: &Service) -> Option<String> {
 fn leaves_former_data(registry: &Registry, service: &Service) -> Option<String> {
     let name = &service.spec.annotations.name;
     let slot = mesh_volume::Slot::of_service(service, 1);
-    let is_mounted = |had: &str| slot.as_ref().is_some_and(|it| it.mounts(had));
+    let is_mounted = |had: &str| slot.as_ref().is_some_and(|slot| slot.mounts(had));
     let mut former = registry.used_by(name).filter(|_| service.previous_spec.is_none());
     let source = former.find(|had| !had.starts_with('/') && !is_mounted(had))?;
     Some(left_behind(name, source))
@@ -192,7 +203,8 @@ fn leaves_former_data(registry: &Registry, service: &Service) -> Option<String> 
 
 /// Warns if the constraints keep a service from the volume of another.
 fn misses_data(registry: &Registry, service: &Service) -> Option<String> {
-    let ((volume, other, node), name) = (registry.excluded(service)?, &service.spec.annotations.name);
+    let (volume, other, node) = registry.excluded(service)?;
+    let name = &service.spec.annotations.name;
     Some(format!(
         "WARNING: service {other} has used volume {volume} on node {node}, which the constraints of {name} exclude: it gets a volume of its own"
     ))
@@ -227,7 +239,7 @@ fn waits_in_vain(spec: &ServiceSpec) -> Option<String> {
     let ServiceMode::Replicated { replicas } = spec.mode else { return None };
     let device = |mount: &Mount| mount.volume.as_ref()?.driver_options.get("device").cloned();
     let mut devices = spec.task.container.mounts.iter().filter(|mount| !mount.read_only).filter_map(device);
-    if let Some(disk) = devices.find(|it| replicas > 1 && is_disk(it) && !it.contains("{{")) {
+    if let Some(disk) = devices.find(|device| replicas > 1 && is_disk(device) && !device.contains("{{")) {
         return Some(format!(
             "WARNING: all replicas of service {name} mount {disk}, which corrupts it if their nodes share that disk"
         ));
@@ -243,7 +255,7 @@ fn waits_in_vain(spec: &ServiceSpec) -> Option<String> {
 /// Warns of a disk by the name that the kernel gives it in the order of detection. A node cannot tell another disk from it.
 fn unstable_device(spec: &ServiceSpec) -> Option<String> {
     let is_unstable =
-        |path: &&str| ["/dev/sd", "/dev/vd", "/dev/xvd", "/dev/nvme"].iter().any(|it| path.starts_with(it));
+        |path: &&str| ["/dev/sd", "/dev/vd", "/dev/xvd", "/dev/nvme"].iter().any(|prefix| path.starts_with(prefix));
     let device = spec.data_directories().find(is_unstable)?;
     Some(format!("WARNING: {device} may be another disk after a reboot: name it by its link in /dev/disk/by-uuid"))
 }
@@ -253,7 +265,7 @@ fn two_writers(spec: &ServiceSpec) -> Option<String> {
     let orders = [("update", spec.update().order), ("rollback", spec.rollback().order)];
     let (what, _) = orders.into_iter().find(|(_, order)| *order == UpdateOrder::StartFirst && !spec.mode.is_job())?;
     let mount = spec.task.container.mounts.iter().find(|mount| mount.is_passed_on() && !mount.read_only);
-    let source = mount.map(|it| it.source.as_str()).or_else(|| spec.data_directories().next())?;
+    let source = mount.map(|mount| mount.source.as_str()).or_else(|| spec.data_directories().next())?;
     Some(format!(
         "service {} has the {what} order start-first, so its old and new task write to volume {source} at the same time, which corrupts a database: use stop-first, or mount the volume read-only",
         spec.annotations.name

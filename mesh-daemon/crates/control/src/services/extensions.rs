@@ -7,11 +7,13 @@ use mesh_model::service::ServiceSpec;
 use crate::Error;
 
 pub(super) fn check(spec: &ServiceSpec) -> Result<(), Error> {
-    let (container, networks) = (&spec.task.container, spec.networks());
+    let container = &spec.task.container;
+    let networks = spec.networks();
     if !container.labels.keys().any(|name| name.starts_with(extension::PREFIX)) {
         return Ok(());
     }
-    let (own, mode) = (&container.extensions, label("network_mode"));
+    let own = &container.extensions;
+    let mode = label("network_mode");
     let has_ports = !spec.endpoint.ports.is_empty() || !own.loopback_ports.is_empty();
     let is_on_host = networks.iter().any(|network| network.network_id == HOST_ID);
     let fault = match () {

@@ -61,13 +61,14 @@ fn port_of(label: &str) -> Option<u16> {
 
 /// Checks the spec that replaces `current`. A label that the service has or has just had is no obstacle, so it can be scaled and rolled back.
 pub(super) fn check(spec: &ServiceSpec, current: Option<&Service>) -> Result<(), Error> {
-    let earlier = || current.into_iter().flat_map(|it| it.previous_spec.as_deref().into_iter().chain([&it.spec]));
-    let is_new = |label: &str, of: fn(&ServiceSpec) -> &Labels| earlier().all(|it| !of(it).contains_key(label));
+    let earlier =
+        || current.into_iter().flat_map(|service| service.previous_spec.as_deref().into_iter().chain([&service.spec]));
+    let is_new = |label: &str, of: fn(&ServiceSpec) -> &Labels| earlier().all(|former| !of(former).contains_key(label));
     let refuse = |label: &str, why: &str| {
         Err(Error::invalid(format!("label {:?} {why}", String::from_iter(label.chars().take(MAX_QUOTED_LEN)))))
     };
     let mut labels = spec.annotations.labels.keys();
-    match labels.find(|label| is_unknown(label) && is_new(label, |it| &it.annotations.labels)) {
+    match labels.find(|label| is_unknown(label) && is_new(label, |spec| &spec.annotations.labels)) {
         Some(label) if label.starts_with(extension::PREFIX) => {
             return refuse(label, "belongs to the container: use --container-label, or labels in Compose");
         }
@@ -81,11 +82,12 @@ pub(super) fn check(spec: &ServiceSpec, current: Option<&Service>) -> Result<(),
         is_own(label) && !label.starts_with(extension::PREFIX) && !spec.annotations.labels.contains_key(*label)
     };
     let mut misplaced = spec.task.container.labels.keys().filter(is_misplaced);
-    if let Some(label) = misplaced.find(|label| is_new(label, |it| &it.task.container.labels)) {
+    if let Some(label) = misplaced.find(|label| is_new(label, |spec| &spec.task.container.labels)) {
         return refuse(label, "has no effect on a container: use --label, or deploy.labels in Compose");
     }
     let is_as_before = |label: &str| {
-        earlier().any(|it| it.annotations.labels.contains_key(label) && numbers(spec).is_subset(&numbers(it)))
+        earlier()
+            .any(|former| former.annotations.labels.contains_key(label) && numbers(spec).is_subset(&numbers(former)))
     };
     match of_no_port(spec).find(|label| !is_as_before(label)) {
         Some(label) => refuse(label, "names no published port of the service: correct its number, or remove it"),
@@ -112,19 +114,21 @@ fn lost_restrictions(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
 
 /// Tells of the restrictions that somebody has removed on purpose.
 pub(super) fn loss_warning(before: &ServiceSpec, after: &ServiceSpec) -> Option<String> {
-    let (name, lost) = (&before.annotations.name, lost_restrictions(before, after));
+    let name = &before.annotations.name;
+    let lost = lost_restrictions(before, after);
     (!lost.is_empty()).then(|| format!("WARNING: service {name} loses its label {}", lost.join(" and ")))
 }
 
 /// Refuses a spec that the docker CLI has made of a stack's file, if it drops a restriction. Nothing says whether the file ever had it.
 pub(super) fn check_redeployed(service: &Service, after: &ServiceSpec) -> Result<(), Error> {
-    let (before, name) = (&service.spec, &service.spec.annotations.name);
+    let before = &service.spec;
+    let name = &service.spec.annotations.name;
     if !before.annotations.labels.contains_key(STACK_LABEL) {
         return Ok(());
     }
     let opened = &numbers(after) - &numbers(before);
     if let Some(port) =
-        before.task.container.extensions.loopback_ports.iter().find(|it| opened.contains(&it.published_port))
+        before.task.container.extensions.loopback_ports.iter().find(|port| opened.contains(&port.published_port))
     {
         return Err(Error::invalid(format!(
             "service {name} has port {} on loopback, and would open it to everybody, because the docker CLI drops that address: use `meshctl stack deploy`",
@@ -142,7 +146,7 @@ pub(super) fn check_redeployed(service: &Service, after: &ServiceSpec) -> Result
 /// A list of allowed clients that would admit everybody, or again those that the last update has taken out.
 fn widened(service: &Service, after: &ServiceSpec) -> Option<String> {
     const EVERYBODY: [&str; 3] = ["0.0.0.0/0", "::/0", "*"];
-    let has = |list: &str, entry: &str| list.split(',').any(|it| it.trim() == entry);
+    let has = |list: &str, entry: &str| list.split(',').any(|item| item.trim() == entry);
     let mut lists = service
         .spec
         .annotations
@@ -150,7 +154,7 @@ fn widened(service: &Service, after: &ServiceSpec) -> Option<String> {
         .iter()
         .filter(|(label, _)| *label == ALLOW_LABEL || port_of(label).is_some() && label.ends_with(".allow"));
     let (label, list) = lists.find(|(label, list)| {
-        let earlier = service.previous_spec.as_ref().and_then(|it| it.annotations.labels.get(*label));
+        let earlier = service.previous_spec.as_ref().and_then(|previous| previous.annotations.labels.get(*label));
         let entries = after.annotations.labels.get(*label).into_iter().flat_map(|new| new.split(',')).map(str::trim);
         let mut added = entries.filter(|entry| !entry.is_empty() && !has(list, entry));
         added.any(|entry| EVERYBODY.contains(&entry) || earlier.is_some_and(|earlier| has(earlier, entry)))
@@ -165,7 +169,7 @@ mod tests {
 
     use super::*;
 
-    /// Its words are published ports, labels, and container labels after a slash.
+    /// A spec from `words`, which are published ports, labels, and container labels after a slash.
     fn spec(words: &str) -> ServiceSpec {
         let mut spec = ServiceSpec::default();
         spec.annotations.labels.insert(STACK_LABEL.to_owned(), "s".to_owned());

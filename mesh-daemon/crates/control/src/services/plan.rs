@@ -36,17 +36,23 @@ pub fn put_services(
     let put = put.collect::<Result<Vec<_>, Error>>()?;
 
     let services = put.iter().filter_map(|id| draft.services().get(*id));
-    let new = Vec::from_iter(services.clone().filter(|it| before.services().get(it.id).is_none()).map(AsRef::as_ref));
-    for removed in before.services().iter().filter(|it| draft.services().get(it.id).is_none()) {
+    let new = Vec::from_iter(
+        services.clone().filter(|service| before.services().get(service.id).is_none()).map(AsRef::as_ref),
+    );
+    for removed in before.services().iter().filter(|service| draft.services().get(service.id).is_none()) {
         data::check_succession(before, removed, &new)?;
     }
     let mut warnings = Vec::from_iter(services.clone().flat_map(|service| super::warnings(draft, service, &[])));
-    warnings
-        .extend(services.clone().filter_map(|it| labels::loss_warning(&before.services().get(it.id)?.spec, &it.spec)));
+    warnings.extend(
+        services
+            .clone()
+            .filter_map(|service| labels::loss_warning(&before.services().get(service.id)?.spec, &service.spec)),
+    );
     for service in services.filter(|service| service.spec.home_policy().is_some()) {
         let former = before.services().get(service.id).map(AsRef::as_ref);
         let admitted = mesh_volume::Registry::new(draft).admit(former, service, found, now);
-        let (name, change) = (&service.spec.annotations.name, if former.is_some() { "updated" } else { "created" });
+        let name = &service.spec.annotations.name;
+        let change = if former.is_some() { "updated" } else { "created" };
         warnings.extend(
             admitted.map_err(|doubt| Error::precondition(format!("service {name} cannot be {change}: {doubt}")))?,
         );
@@ -63,14 +69,16 @@ pub fn put_services(
 /// The spec is not validated: an image that is yet to be built has no digest. `id` is for a new service.
 fn put_service(draft: &mut Tx, spec: types::ServiceSpec, id: ServiceId) -> Result<ServiceId, Error> {
     let spec = resolve(draft, &without_payloads(spec))?;
-    let Some(id) = draft.services().named(&spec.annotations.name).map(|it| it.id) else {
+    let Some(id) = draft.services().named(&spec.annotations.name).map(|service| service.id) else {
         return Ok(draft.create(Service::new(id, spec)).map(|()| id)?);
     };
-    draft.modify::<Service>(id, |it| it.previous_spec = Some(Box::new(std::mem::replace(&mut it.spec, spec))))?;
+    draft.modify::<Service>(id, |service| {
+        service.previous_spec = Some(Box::new(std::mem::replace(&mut service.spec, spec)))
+    })?;
     Ok(id)
 }
 
 fn doubts(view: &Tables) -> BTreeSet<String> {
-    let of_networks = view.networks().iter().flat_map(|it| access_rules::network_doubts(view, &it.spec, &[]));
-    view.services().iter().flat_map(|it| access_rules::doubts(view, it, &[])).chain(of_networks).collect()
+    let of_networks = view.networks().iter().flat_map(|network| access_rules::network_doubts(view, &network.spec, &[]));
+    view.services().iter().flat_map(|service| access_rules::doubts(view, service, &[])).chain(of_networks).collect()
 }

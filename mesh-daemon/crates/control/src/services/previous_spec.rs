@@ -138,7 +138,8 @@ pub(crate) fn differs_in_own_labels_only(one: &ServiceSpec, other: &ServiceSpec)
 }
 
 fn differs_in_rule_only(one: &ServiceSpec, other: &ServiceSpec) -> bool {
-    let (mut one, other) = (settings(one), settings(other));
+    let mut one = settings(one);
+    let other = settings(other);
     let differs = one != other;
     copy_rule(&other, &mut one);
     differs && one == other

@@ -1,4 +1,4 @@
-//! Creates or updates a service within the transaction of a deployment's step, by the rules of the two endpoints.
+//! Creates or updates a service within the transaction of a deployment's step, by the rules of any other creation or update.
 
 use std::collections::BTreeSet;
 
@@ -26,11 +26,11 @@ pub struct Put<'a> {
     pub spec: &'a types::ServiceSpec,
     /// Where the spec comes from.
     pub origin: Origin,
-    /// As in the header `X-Registry-Auth`.
+    /// The registry credentials, encoded as in the header `X-Registry-Auth`.
     pub auth: Option<&'a str>,
-    /// The nodes' copies of its volumes.
+    /// The nodes' copies of the service's volumes.
     pub found: &'a Survey,
-    /// What each service of its release needs together.
+    /// What each service of the release needs together.
     pub groups: &'a [VolumeGroup],
 }
 

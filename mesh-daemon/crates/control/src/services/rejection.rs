@@ -11,20 +11,21 @@ use mesh_model::template::TemplateContext;
 use mesh_runtime::oci::spec_check;
 use mesh_store::{Tables, node_matches};
 
-use crate::Error;
+use super::{autoscale, conflicts, data, extensions, labels, schedule};
+use crate::{Error, access_rules};
 
 /// A longer reason is cut: it may quote the rest of a config.
 const MAX_REASON_LEN: usize = 300;
 
 /// Checks the spec that replaces `current`. A fault that the service already has is no reason, so that it can still be scaled.
 pub(super) fn check(view: &Tables, spec: &ServiceSpec, current: Option<&Service>) -> Result<(), Error> {
-    crate::access_rules::check(&spec.annotations.labels, current.map(|it| &it.spec.annotations.labels))?;
-    super::labels::check(spec, current)?;
-    super::conflicts::check_listeners(view, spec, current)?;
-    super::autoscale::check(spec, current)?;
-    super::data::check(spec, current)?;
-    super::extensions::check(spec)?;
-    super::schedule::check(spec, current)?;
+    access_rules::check(&spec.annotations.labels, current.map(|service| &service.spec.annotations.labels))?;
+    labels::check(spec, current)?;
+    conflicts::check_listeners(view, spec, current)?;
+    autoscale::check(spec, current)?;
+    data::check(spec, current)?;
+    extensions::check(spec)?;
+    schedule::check(spec, current)?;
     let is_new = |why: &String| current.is_none_or(|current| reason(view, &current.spec).as_ref() != Some(why));
     reason(view, spec).filter(is_new).map_or(Ok(()), |why| Err(Error::invalid(why)))
 }
@@ -37,7 +38,8 @@ pub(super) fn check_embedded(spec: &ServiceSpec) -> Result<(), Error> {
 
 /// The warning for a service that has kept such a fault.
 pub(super) fn warning(service: &Service, view: &Tables) -> Option<String> {
-    let (name, why) = (&service.spec.annotations.name, reason(view, &service.spec)?);
+    let name = &service.spec.annotations.name;
+    let why = reason(view, &service.spec)?;
     Some(format!("WARNING: tasks of service {name} will be rejected until its spec is corrected: {why}"))
 }
 

@@ -53,7 +53,7 @@ pub(super) fn check_host(spec: &types::ServiceSpec) -> Result<(), Error> {
     Ok(())
 }
 
-/// In a dry run, secrets and configs may have no ID yet.
+/// The spec without its secrets and configs. In a dry run, those may have no ID yet.
 pub(super) fn without_payloads(mut spec: types::ServiceSpec) -> types::ServiceSpec {
     if let Some(container) = &mut spec.task_template.container_spec {
         container.secrets.clear();

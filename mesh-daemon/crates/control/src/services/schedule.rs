@@ -15,7 +15,7 @@ pub(super) fn check(spec: &ServiceSpec, current: Option<&Service>) -> Result<(),
     };
     let is_misplaced = |spec: &ServiceSpec| spec.task.container.labels.contains_key(SCHEDULE_LABEL);
     // The job would run at once, and never again.
-    if is_misplaced(spec) && own(spec).is_empty() && !current.is_some_and(|it| is_misplaced(&it.spec)) {
+    if is_misplaced(spec) && own(spec).is_empty() && !current.is_some_and(|service| is_misplaced(&service.spec)) {
         return Err(Error::invalid(format!(
             "{SCHEDULE_LABEL} is a label of the service, and not of its containers: in a Compose file, put it below deploy.labels"
         )));
@@ -31,7 +31,7 @@ pub(super) fn check(spec: &ServiceSpec, current: Option<&Service>) -> Result<(),
         return Err(Error::invalid(format!("label {SCHEDULE_LABEL} needs the mode replicated-job or global-job")));
     }
     // swarm-cronjob's services have no replicas.
-    if spec.is_paused_job() && current.is_none_or(|it| it.schedule_status.is_none()) {
+    if spec.is_paused_job() && current.is_none_or(|service| service.schedule_status.is_none()) {
         return Err(Error::invalid(format!("label {SCHEDULE_LABEL} needs a replica: with 0 the job would never run")));
     }
     Ok(())
@@ -39,7 +39,8 @@ pub(super) fn check(spec: &ServiceSpec, current: Option<&Service>) -> Result<(),
 
 /// Names the label that replaces swarm-cronjob.
 pub(super) fn warning(spec: &ServiceSpec) -> Option<String> {
-    let (name, labels) = (&spec.annotations.name, &spec.annotations.labels);
+    let name = &spec.annotations.name;
+    let labels = &spec.annotations.labels;
     let fields = Vec::from_iter(labels.get(CRONJOB_LABEL)?.split_whitespace().take(7));
     if labels.contains_key(SCHEDULE_LABEL) {
         return Some(format!(

@@ -116,7 +116,12 @@ impl<'a> Update<'a> {
 /// Spells a new spec so that it replaces no task needlessly, and returns the service as clients see it.
 pub(super) fn fit_to(view: &Tables, service: &Service, spec: &mut types::ServiceSpec) -> types::Service {
     // Scaling a service whose tag is not pinned must not replace its tasks.
-    if spec.task_template.container_spec.as_ref().is_some_and(|it| it.image != service.spec.task.container.image) {
+    if spec
+        .task_template
+        .container_spec
+        .as_ref()
+        .is_some_and(|container| container.image != service.spec.task.container.image)
+    {
         pushed_images::pin(view, spec);
     }
     let stored = convert::service(service);
@@ -134,8 +139,8 @@ pub(super) fn store_update(
     now: jiff::Timestamp,
 ) -> Result<Vec<String>, Error> {
     autoscale::carry_count(before, &mut service, now);
-    let (scaled, opened) =
-        (autoscale::notice(before, &service, sent), labels::loss_warning(&before.spec, &service.spec));
+    let scaled = autoscale::notice(before, &service, sent);
+    let opened = labels::loss_warning(&before.spec, &service.spec);
     tx.update(service)?;
     let notices = [data::admit(tx, Some(before), before.id, found, now)?, scaled, opened];
     Ok(notices.into_iter().flatten().collect())
@@ -160,7 +165,8 @@ pub(super) fn replace(
     auth: &AuthChange,
     now: jiff::Timestamp,
 ) -> Result<Service, Error> {
-    let (sent_force, mut spec) = (spec.task_template.force_update, spec.clone());
+    let sent_force = spec.task_template.force_update;
+    let mut spec = spec.clone();
     autoscale::keep_count(&mut spec, Some(&service));
     let mut spec = resolve(tx, &spec)?;
     spec.task.registry_auth = auth.of(&service);
@@ -177,7 +183,7 @@ pub(super) fn replace(
     rejection::check(tx, &spec, Some(&service))?;
     let before = service.clone();
     // The stored count is also raised by each repetition of a job without a schedule.
-    let forced = |it: &Service| convert::service(it).spec.task_template.force_update;
+    let forced = |stored: &Service| convert::service(stored).spec.task_template.force_update;
     if service.spec.mode.is_job() && sent_force == forced(&before) && can_keep_run(tx, &service.spec, &spec) {
         spec.task.force_update = service.spec.task.force_update;
         keep_run(&mut service);
@@ -212,7 +218,8 @@ fn can_keep_run(view: &Tables, stored: &ServiceSpec, sent: &ServiceSpec) -> bool
 }
 
 fn keep_run(service: &mut Service) {
-    let (iteration, is_over) = (service.iteration(), service.is_between_runs());
+    let iteration = service.iteration();
+    let is_over = service.is_between_runs();
     service.kept_run = Some(KeptRun { iteration, is_over });
     service.job_status.iter_mut().for_each(|status| status.iteration = iteration);
 }

@@ -197,7 +197,8 @@ fn constraints(placement: &Placement) -> Result<(), Error> {
         let Some((key, value)) = constraint.split_once("==").or_else(|| constraint.split_once("!=")) else {
             return wrong("constraint expected one operator from ==, !=".to_owned());
         };
-        let (key, value) = (key.trim(), value.trim());
+        let key = key.trim();
+        let value = value.trim();
         let first = key.bytes().next();
         let is_key = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
         if key.len() < 2 || !key.bytes().all(is_key) || !first.is_some_and(|c| c.is_ascii_alphabetic() || c == b'_') {

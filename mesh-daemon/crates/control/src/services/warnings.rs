@@ -11,7 +11,8 @@ use crate::{access_rules, convert, ignored};
 
 /// The warnings about a service. `coming` has the names of services that a deployment creates later.
 pub fn warnings(view: &Tables, service: &Arc<Service>, coming: &[String]) -> Vec<String> {
-    let (ports, idle) = (&service.spec.endpoint.ports, labels::of_no_port(&service.spec));
+    let ports = &service.spec.endpoint.ports;
+    let idle = labels::of_no_port(&service.spec);
     let idle = idle.map(|label| format!("WARNING: label {label} has no effect: it must name a published port"));
     let misplaced = service.spec.task.container.labels.keys().filter(|label| label.starts_with(PORT_LABEL));
     let misplaced = misplaced.map(|label| {
