@@ -18,7 +18,9 @@ use crate::types::Flow;
 use crate::{Evidence, Witnesses};
 
 /// All services and containers by name.
-pub(super) struct Parties(BTreeMap<String, Party>);
+pub(super) struct Parties {
+    by_name: BTreeMap<String, Party>,
+}
 
 /// A source that is known to use a destination. Either may be outside the swarm.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,14 +66,14 @@ impl<'a> Change<'a> {
         Self { view, before: Parties::of(view), after: Parties::of(after) }
     }
 
-    /// None unless a service goes, or gets other networks, ports or rules.
+    /// The nodes to ask about this change. There are none unless a service goes, or gets other networks, ports or rules.
     pub fn witnesses(&self) -> Option<Witnesses> {
         let access = |party: &Party| {
             let rules = party.networks.chunks(1).chain([&party.networks[..]]).map(|networks| party.rule_in(networks));
             (Vec::from_iter(rules), party.spec.networks.clone(), party.service.spec.endpoint.ports.clone())
         };
-        let has_changed = |party: &&Party| self.after.0.get(party.name()).map(access) != Some(access(party));
-        let changed = Vec::from_iter(self.before.0.values().filter(has_changed));
+        let has_changed = |party: &&Party| self.after.by_name.get(party.name()).map(access) != Some(access(party));
+        let changed = Vec::from_iter(self.before.by_name.values().filter(has_changed));
         (!changed.is_empty()).then(|| Witnesses {
             inspected: nodes_of(self.view, changed.iter().flat_map(|party| &party.tasks)),
             senders: self.view.nodes().iter().cloned().collect(),
@@ -79,7 +81,7 @@ impl<'a> Change<'a> {
         })
     }
 
-    /// Names the clients that it cuts off. The evidence is missing if a node was too slow.
+    /// Names the clients that the change cuts off. The evidence is missing if a node was too slow.
     pub fn warnings(&self, evidence: Option<Evidence>, remedy: Remedy) -> Vec<String> {
         let unchecked = |why: &str| format!("WARNING: not checked whom this cuts off{why}: see `meshctl doctor`");
         let Some(Evidence { inspections, flows }) = evidence else {
@@ -96,8 +98,8 @@ impl Parties {
     pub(super) fn of(view: &Tables) -> Self {
         // Containers on different nodes may have one name.
         let mut all = Vec::from_iter(Party::all(view));
-        all.sort_by_key(|it| it.running);
-        Self(all.into_iter().map(|it| (it.name().to_owned(), it)).collect())
+        all.sort_by_key(|party| party.running);
+        Self { by_name: all.into_iter().map(|party| (party.name().to_owned(), party)).collect() }
     }
 
     /// The clients that get through now, and not `after` a change.
@@ -114,7 +116,7 @@ impl Parties {
             after
                 .obstacle(client)
                 .or_else(|| self.lost_alias(after, client))
-                .filter(|it| gets_through && Some(it) != before.as_ref())
+                .filter(|cut| gets_through && Some(cut) != before.as_ref())
         })
     }
 
@@ -124,7 +126,7 @@ impl Parties {
             // An audit settles that doubt by itself.
             let is_certain = !matches!(client.sign, Sign::FlowPerhapsAtPort(_));
             self.obstacle(client)
-                .filter(|it| it.is_audit() && is_certain || client.is_connected() && matches!(it, Cut::Rule(_)))
+                .filter(|cut| cut.is_audit() && is_certain || client.is_connected() && matches!(cut, Cut::Rule(_)))
         })
     }
 
@@ -132,12 +134,14 @@ impl Parties {
         let mut clients = BTreeSet::new();
         // A task that calls a published port is counted again as a client from outside.
         let entered = BTreeSet::from_iter(
-            ever.iter().filter(|it| it.source == OUTSIDE_NAME).map(|it| (&it.destination, it.port)),
+            ever.iter().filter(|flow| flow.source == OUTSIDE_NAME).map(|flow| (&flow.destination, flow.port)),
         );
         for flow in ever {
             clients.extend(self.with_outside(flow));
-            let Some((from, to)) = self.0.get(&flow.source).zip(self.0.get(&flow.destination)) else { continue };
-            let is_published = to.published().iter().any(|it| it.published_port == flow.port);
+            let Some((from, to)) = self.by_name.get(&flow.source).zip(self.by_name.get(&flow.destination)) else {
+                continue;
+            };
+            let is_published = to.published().iter().any(|published| published.published_port == flow.port);
             let is_at_port =
                 to.is_only_published(flow.port) || is_published && from.shared_networks(to).next().is_none();
             let way = if is_at_port { Sign::FlowAtPort(flow.port) } else { Sign::FlowInNetwork };
@@ -151,12 +155,16 @@ impl Parties {
             ];
             clients.extend(sign.into_iter().flatten().map(|sign| Client { from: from.name(), to: to.name(), sign }));
         }
-        let owners =
-            BTreeMap::from_iter(self.0.values().flat_map(|it| it.addresses().map(|address| (address, it.name()))));
-        for to in self.0.values() {
-            let addresses = to.serving().filter_map(|task| inspections.get(&task.id)).flat_map(|it| &it.clients);
-            for key in addresses.flat_map(|address| to.networks.iter().map(|network| (network.id, *address))) {
-                let sign = Sign::Connection(key.0);
+        let owners = BTreeMap::from_iter(
+            self.by_name.values().flat_map(|party| party.addresses().map(|address| (address, party.name()))),
+        );
+        for to in self.by_name.values() {
+            let addresses =
+                to.serving().filter_map(|task| inspections.get(&task.id)).flat_map(|inspection| &inspection.clients);
+            for key @ (network, _) in
+                addresses.flat_map(|address| to.networks.iter().map(|network| (network.id, *address)))
+            {
+                let sign = Sign::Connection(network);
                 clients.extend(owners.get(&key).map(|from| Client { from, to: to.name(), sign }));
             }
         }
@@ -165,14 +173,14 @@ impl Parties {
 
     /// A flow from outside has only the target port, so each published one that leads there counts.
     fn with_outside(&self, flow: &Flow) -> Vec<Client<'_>> {
-        match (self.0.get(&flow.source), self.0.get(&flow.destination)) {
+        match (self.by_name.get(&flow.source), self.by_name.get(&flow.destination)) {
             _ if flow.connections == 0 => Vec::new(),
             (Some(from), _) if flow.destination == OUTSIDE_NAME => {
                 vec![Client { from: from.name(), to: OUTSIDE_NAME, sign: Sign::FlowToOutside }]
             }
             (_, Some(to)) if flow.source == OUTSIDE_NAME => {
-                let ports = to.published().into_iter().filter(|it| it.target_port == flow.port);
-                let sign = ports.map(|it| Sign::FlowAtPort(it.published_port));
+                let ports = to.published().into_iter().filter(|published| published.target_port == flow.port);
+                let sign = ports.map(|published| Sign::FlowAtPort(published.published_port));
                 sign.map(|sign| Client { from: OUTSIDE_NAME, to: to.name(), sign }).collect()
             }
             _ => Vec::new(),
@@ -181,8 +189,9 @@ impl Parties {
 
     /// Nothing records by which name a client calls.
     fn lost_alias(&self, after: &Self, client: Client<'_>) -> Option<Cut> {
-        let knows = |all: &Self, alias: &str| Some(all.0.get(client.from)?.knows(all.0.get(client.to)?, alias));
-        let mut aliases = self.0.get(client.to)?.spec.networks.iter().flat_map(|it| &it.aliases);
+        let knows =
+            |all: &Self, alias: &str| Some(all.by_name.get(client.from)?.knows(all.by_name.get(client.to)?, alias));
+        let mut aliases = self.by_name.get(client.to)?.spec.networks.iter().flat_map(|attachment| &attachment.aliases);
         aliases
             .find(|alias| [self, after].map(|all| knows(all, alias)) == [Some(true), Some(false)])
             .cloned()
@@ -190,9 +199,9 @@ impl Parties {
     }
 
     fn obstacle(&self, client: Client<'_>) -> Option<Cut> {
-        let source = if client.from == OUTSIDE_NAME { None } else { Some(self.0.get(client.from)?) };
-        let shut_in = source.filter(|it| has_no_way_out(it)).map(|_| Cut::NoWayOut);
-        let Some(to) = self.0.get(client.to) else {
+        let source = if client.from == OUTSIDE_NAME { None } else { Some(self.by_name.get(client.from)?) };
+        let shut_in = source.filter(|party| has_no_way_out(party)).map(|_| Cut::NoWayOut);
+        let Some(to) = self.by_name.get(client.to) else {
             return if client.to == OUTSIDE_NAME { shut_in } else { Some(Cut::Removed) };
         };
         let denial = match client.sign {
@@ -200,12 +209,19 @@ impl Parties {
             Sign::Audit => Denial::on_any_way(source?, to),
             Sign::FlowAtPort(port) | Sign::FlowPerhapsAtPort(port) => {
                 // Port 0 is chosen later.
-                let is_open = to.service.spec.endpoint.ports.iter().any(|it| [0, port].contains(&it.published_port));
+                let is_open = to
+                    .service
+                    .spec
+                    .endpoint
+                    .ports
+                    .iter()
+                    .any(|published| [0, port].contains(&published.published_port));
                 let closed = (!is_open && !to.is_container()).then_some(Cut::Unpublished(port));
                 return closed.or(shut_in).or_else(|| Denial::of(source?.name(), to, &to.networks).map(Cut::Rule));
             }
             Sign::FlowInNetwork | Sign::Connection(_) => {
-                let network = source?.shared_networks(to).min_by_key(|it| client.sign != Sign::Connection(it.id));
+                let network =
+                    source?.shared_networks(to).min_by_key(|network| client.sign != Sign::Connection(network.id));
                 let Some(network) = network else { return Some(Cut::NoSharedNetwork) };
                 Denial::of(client.from, to, from_ref(network))
             }
@@ -226,20 +242,20 @@ impl Cut {
     }
 }
 
-/// By its spec, because a planned service has no endpoint yet.
+/// Whether a party has no route out of its networks. Its spec decides, because a planned service has no endpoint yet.
 fn has_no_way_out(party: &Party) -> bool {
-    let is_internal = !party.networks.is_empty() && party.networks.iter().all(|it| it.spec.internal);
+    let is_internal = !party.networks.is_empty() && party.networks.iter().all(|network| network.spec.internal);
     is_internal && party.service.spec.endpoint.ports.is_empty() && !party.is_container()
 }
 
-/// One finding for each obstacle, so that one command allows all clients of a rule.
+/// Makes one finding for each obstacle, so that one command allows all clients of a rule.
 fn findings(
     clients: BTreeSet<Client<'_>>,
     remedy: Remedy,
     obstacle: impl Fn(Client<'_>) -> Option<Cut>,
 ) -> Vec<Finding> {
     let mut stopped = BTreeMap::<_, BTreeMap<_, _>>::new();
-    for (obstacle, client) in clients.into_iter().filter_map(|it| Some((obstacle(it)?, it))) {
+    for (obstacle, client) in clients.into_iter().filter_map(|client| Some((obstacle(client)?, client))) {
         let how = match client.sign {
             Sign::FlowPerhapsAtPort(_) => "may have called a published port of",
             Sign::FlowAtPort(_) => "has called a published port of",

@@ -14,9 +14,9 @@ use crate::types::Flow;
 /// Where the user mends a rule.
 #[derive(Clone, Copy)]
 pub enum Remedy {
-    /// For a rule that is in force.
+    /// A command mends a rule that is in force.
     Command,
-    /// For a rule that is only planned, which a command would put in force.
+    /// The file mends a rule that is only planned, which a command would put in force.
     File,
 }
 
@@ -25,21 +25,22 @@ pub enum Remedy {
 pub(super) struct Denial {
     /// `service` or `network`.
     pub(super) kind: &'static str,
-    /// The one that has the label.
+    /// The service or network that has the label.
     pub(super) owner: String,
     pub(super) rule: AccessRule,
 }
 
 impl Denial {
-    /// In one network, or with all the destination's networks at its published ports.
+    /// The denial of a source in one network, or with all the destination's networks at its published ports.
     pub(super) fn of(from: &str, to: &Party, networks: &[Arc<Network>]) -> Option<Self> {
         let rule = to.rule_in(networks).filter(|rule| from != to.name() && !rule.allows(from))?;
         let own = &to.service.spec.annotations;
         // A label of the service would also replace the rules of its other networks.
         let inherited =
-            networks.iter().map(|it| &it.spec.annotations).filter(|_| !own.labels.contains_key(ALLOW_LABEL));
-        let inherited =
-            inherited.filter_map(|it| Some(("network", &it.name, AccessRule::in_network(&own.labels, &it.labels)?)));
+            networks.iter().map(|network| &network.spec.annotations).filter(|_| !own.labels.contains_key(ALLOW_LABEL));
+        let inherited = inherited.filter_map(|network| {
+            Some(("network", &network.name, AccessRule::in_network(&own.labels, &network.labels)?))
+        });
         let (kind, owner, rule) =
             inherited.min_by_key(|(_, _, rule)| rule.is_audit).unwrap_or(("service", &own.name, rule));
         Some(Self { kind, owner: owner.clone(), rule })

@@ -16,19 +16,20 @@ use crate::types::{Flow, Lookup};
 
 /// The denial of a task that still runs is named for so long.
 const DENIAL_SECONDS: u64 = 3600;
-/// Its wrong port or name, which may be a mere probe, for so long.
+/// A wrong port or name of a task that still runs is named for so long. Such a call may be a mere probe.
 const MISTAKE_SECONDS: u64 = 600;
 
 pub(super) struct EarlierCalls<'a> {
     pub(super) view: &'a Tables,
-    /// For each service with a task that has failed and has no successor, when that was created.
+    /// For each service with a task that has failed and has no successor, when that task was created.
     pub(super) failed: BTreeMap<&'a str, Timestamp>,
     pub(super) now: Timestamp,
 }
 
 impl EarlierCalls<'_> {
     pub(super) fn findings(&self, inspections: &Inspections, flows: Vec<Flow>) -> Vec<Finding> {
-        let (view, now) = (self.view, self.now);
+        let view = self.view;
+        let now = self.now;
         let (of_failed, mut of_running): (Vec<_>, Vec<_>) =
             flows.into_iter().partition(|flow| self.has_failed_since(&flow.source, flow.last_seen));
         let was_denied = |flow: &&Flow| flow.drops.contains_key("NotAllowed") && is_denied(view, flow);
@@ -44,7 +45,7 @@ impl EarlierCalls<'_> {
             let mut flows = Vec::from_iter(&flows);
             flows.sort_by_key(|flow| &flow.destination);
             for inward in flows.chunk_by(|one, other| one.destination == other.destination) {
-                let Some(Ok(to)) = inward.first().map(|it| Party::find(view, &it.destination)) else { continue };
+                let Some(Ok(to)) = inward.first().map(|flow| Party::find(view, &flow.destination)) else { continue };
                 let examined = Examined::new(view, &to.service, &to.tasks, inspections, now);
                 findings
                     .extend(examined.refusals(inward, when).into_iter().chain(examined.calls_to_none(inward, when)));

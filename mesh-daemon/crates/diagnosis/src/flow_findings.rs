@@ -20,7 +20,7 @@ use super::service_findings::{CHECK, Examined, MAX_LISTED, capped, listed, nodes
 use super::wrong_addresses::{ambiguity_advice, may_serve};
 use crate::types;
 
-/// So many calls without a route mean nothing: programs find their own address by one.
+/// The number of calls without a route that mean nothing: programs find their own address by such a call.
 const ROUTE_PROBES: u64 = 4;
 /// The wrong ports of one service that are named.
 const MAX_WRONG_PORTS: usize = 3;
@@ -37,14 +37,17 @@ pub(super) fn denials(view: &Tables, all: &[types::Flow], when: &str) -> Vec<Fin
     }
     let finding = |(to, flows): (&String, Vec<&types::Flow>)| {
         let first = flows.iter().take(MAX_LISTED).min_by_key(|flow| !is_denied(view, flow))?;
-        let sources = listed(flows.iter().map(|it| it.source.clone()));
-        let ports = listed(flows.iter().map(|it| it.port_text()));
+        let sources = listed(flows.iter().map(|flow| flow.source.clone()));
+        let ports = listed(flows.iter().map(|flow| flow.port_text()));
         let found = format!("{to} has refused {sources} at {ports} {when}");
         // A proxy knows many services as `web`. A client that calls that name falls back to the one that lets it in.
         let is_fallback = |other: &Party| {
-            all.iter().any(|it| (&it.source, it.port) == (&first.source, first.port) && it.destination == other.name())
+            all.iter().any(|flow| {
+                (&flow.source, flow.port) == (&first.source, first.port) && flow.destination == other.name()
+            })
         };
-        let doubt = ambiguity(view, first, |it| is_in_one_stack(view, first) || is_fallback(it)).unwrap_or_default();
+        let doubt =
+            ambiguity(view, first, |party| is_in_one_stack(view, first) || is_fallback(party)).unwrap_or_default();
         Some(Finding::warning("rule", found, format!("{doubt}if one should get in, {}", denial_advice(view, first))))
     };
     capped(denied.into_iter().filter_map(finding), MAX_LISTED, SEE_DROPS)
@@ -61,10 +64,11 @@ fn denial_advice(view: &Tables, flow: &types::Flow) -> String {
         return format!("add it to the label {ALLOW_LABEL}");
     };
     let node = nodes_of(view, destination.tasks.iter()).iter().find_map(|node| node.vteps.first().copied());
-    let is_denied_within =
-        source.shared_networks(&destination).any(|it| Denial::of(source.name(), &destination, from_ref(it)).is_some());
+    let is_denied_within = source
+        .shared_networks(&destination)
+        .any(|network| Denial::of(source.name(), &destination, from_ref(network)).is_some());
     let is_at_port = destination.is_only_published(flow.port)
-        || !is_denied_within && destination.published().iter().any(|it| it.published_port == flow.port);
+        || !is_denied_within && destination.published().iter().any(|port| port.published_port == flow.port);
     let to = match node.filter(|_| is_at_port) {
         Some(address) => format!("{}/{}", SocketAddr::new(address, flow.port), flow.protocol),
         None if flow.port == 0 => flow.destination.clone(),
@@ -76,7 +80,9 @@ fn denial_advice(view: &Tables, flow: &types::Flow) -> String {
 /// The connections that a service's rate limit has just dropped.
 pub(super) fn rate_limits(flows: &[types::Flow]) -> Vec<Finding> {
     let finding = |flow: &types::Flow| {
-        let (from, to, port) = (&flow.source, &flow.destination, flow.port_text());
+        let from = &flow.source;
+        let to = &flow.destination;
+        let port = flow.port_text();
         let found = || format!("a rate limit has dropped connections from {from} to {to} at {port} in the last minute");
         rate_advice(flow).map(|fix| Finding::warning("rule", found(), fix))
     };
@@ -95,7 +101,8 @@ pub(super) fn closed_ports(flows: &[types::Flow]) -> Vec<Finding> {
 }
 
 pub(super) fn closed_port(flow: &types::Flow) -> Option<Finding> {
-    let (nodes, port) = (listed(flow.closed_at.iter().cloned()), flow.port_text());
+    let nodes = listed(flow.closed_at.iter().cloned());
+    let port = flow.port_text();
     let found = format!("the firewall of {nodes} has kept clients from port {port} of {} {LATELY}", flow.destination);
     let fix = format!("if they should get in, allow the port there, as with `ufw allow {port}`");
     (!flow.closed_at.is_empty()).then(|| Finding::warning("firewall", found, fix))
@@ -123,9 +130,10 @@ pub(super) fn bans(flows: &[types::Flow], when: &str) -> Vec<Finding> {
 
 /// Begins the advice if the source knows another by a name of the destination.
 fn ambiguity(view: &Tables, flow: &types::Flow, may_be_meant: impl Fn(&Party) -> bool) -> Option<String> {
-    let (source, reached) = (Party::find(view, &flow.source).ok()?, Party::find(view, &flow.destination).ok()?);
+    let source = Party::find(view, &flow.source).ok()?;
+    let reached = Party::find(view, &flow.destination).ok()?;
     let names = Vec::from_iter(reached.names().into_iter().filter(|name| source.knows(&reached, name)));
-    Party::all(view).filter(|it| it.name() != reached.name()).find_map(|other| {
+    Party::all(view).filter(|party| party.name() != reached.name()).find_map(|other| {
         let name = names.iter().find(|name| source.knows(&other, name))?;
         may_be_meant(&other).then(|| ambiguity_advice(name, other.name()))
     })
@@ -138,25 +146,26 @@ fn is_in_one_stack(view: &Tables, flow: &types::Flow) -> bool {
 }
 
 fn protocol(flow: &types::Flow) -> Option<Protocol> {
-    [Protocol::Tcp, Protocol::Udp].into_iter().find(|it| it.as_str() == flow.protocol)
+    [Protocol::Tcp, Protocol::Udp].into_iter().find(|protocol| protocol.as_str() == flow.protocol)
 }
 
 impl Examined<'_> {
     /// The ports that are no target of a published one, at which a task has refused another and still does not listen. `flows` lead to this service.
     pub(super) fn refusals(&self, flows: &[&types::Flow], when: &str) -> Vec<Finding> {
-        let published = || self.service.endpoint.iter().flat_map(|it| &it.ports);
+        let published = || self.service.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
         let of_flow = |flow: &&types::Flow| {
             let protocol = protocol(flow)?;
             // A reply that comes after its client has closed the socket.
             let is_reply = protocol == Protocol::Udp && flow.port >= FIRST_EPHEMERAL_PORT;
-            if is_reply || published().any(|it| it.protocol == protocol && it.target_port == flow.port) {
+            if is_reply || published().any(|port| port.protocol == protocol && port.target_port == flow.port) {
                 return None;
             }
             let mut networks = self.service.spec.networks().iter();
-            let fault =
-                networks.find_map(|it| self.listener(&Entrance::Direct(Some(it.network_id), protocol, flow.port)))?;
+            let fault = networks.find_map(|attachment| {
+                self.listener(&Entrance::Direct(Some(attachment.network_id), protocol, flow.port))
+            })?;
             let may_be_meant =
-                |it: &Party| !is_in_one_stack(self.view, flow) || may_serve(it, self.inspections, flow.port);
+                |party: &Party| !is_in_one_stack(self.view, flow) || may_serve(party, self.inspections, flow.port);
             Some(Finding::warning(
                 CHECK,
                 format!("{} was refused {when}: {}", flow.source, fault.found),
@@ -191,7 +200,8 @@ impl Examined<'_> {
     pub(super) fn calls_to_none(&self, flows: &[&types::Flow], when: &str) -> Option<Finding> {
         let unserved =
             flows.iter().filter(|flow| flow.drops.contains_key("NoBackend") && !flow.source.starts_with('('));
-        let (name, callers) = (self.name(), listed(unserved.map(|flow| flow.source.clone())));
+        let name = self.name();
+        let callers = listed(unserved.map(|flow| flow.source.clone()));
         let (state, fix) = if self.service.replicas() == Some(0) && !self.service.is_asleep() {
             ("is scaled to 0", format!("run `meshctl service scale {name}=1`"))
         } else if self.serving().next().is_none() && !task_count::next_runs(self.view, self.service).is_empty() {
@@ -207,7 +217,9 @@ impl Examined<'_> {
 #[test]
 fn one_busy_source_hides_no_other() {
     let flow = |source: &str, port| {
-        let (source, destination, protocol) = (source.to_owned(), "db".to_owned(), "tcp".to_owned());
+        let source = source.to_owned();
+        let destination = "db".to_owned();
+        let protocol = "tcp".to_owned();
         let drops = [("NotAllowed".to_owned(), 1)].into();
         types::Flow { source, destination, protocol, port, drops, ..types::Flow::default() }
     };

@@ -18,19 +18,21 @@ type Sockets = BTreeSet<(Protocol, SocketAddr)>;
 /// How clients come to a task.
 #[derive(Clone)]
 pub(super) enum Entrance {
-    /// At this port of its addresses in a network; of any, if the two ends share none.
+    /// Clients come to this port of the task's addresses in a network; of any, if the two ends share none.
     Direct(Option<NetworkId>, Protocol, u16),
-    /// At this address in its network namespace: a loopback address, or that of its node.
+    /// Clients come to this address in the task's network namespace: a loopback address, or that of its node.
     At(IpAddr, Protocol, u16),
-    /// By a published port. A packet keeps its family on the way.
+    /// Clients come by a published port. A packet keeps its family on the way.
     Published { port: Port, is_ipv6: bool },
 }
 
 /// What is wrong with the sockets of one task.
 struct Fault {
     level: Level,
-    /// The text before and after the task's name.
-    found: (String, String),
+    /// The text of the finding before the task's name.
+    before: String,
+    /// The text of the finding after the task's name.
+    after: String,
     fix: String,
 }
 
@@ -42,8 +44,9 @@ impl Examined<'_> {
 
     /// A service need not listen on each target port, so it is broken only if it listens on none.
     pub(super) fn target_ports(&self) -> Option<Finding> {
-        let published = self.service.endpoint.iter().flat_map(|it| &it.ports).take(MAX_LISTED);
-        let is_ipv6 = self.view.nodes().iter().flat_map(|it| it.vteps.iter().chain(&it.addresses)).all(IpAddr::is_ipv6);
+        let published = self.service.endpoint.iter().flat_map(|endpoint| &endpoint.ports).take(MAX_LISTED);
+        let is_ipv6 =
+            self.view.nodes().iter().flat_map(|node| node.vteps.iter().chain(&node.addresses)).all(IpAddr::is_ipv6);
         let all =
             Vec::from_iter(published.map(|port| self.listener(&Entrance::Published { port: port.clone(), is_ipv6 })));
         let level = if all.iter().any(Option::is_none) { Level::Warning } else { Level::Broken };
@@ -54,7 +57,7 @@ impl Examined<'_> {
     pub(super) fn sick_tasks(&self) -> Option<Finding> {
         let sick =
             Vec::from_iter(self.serving().filter_map(|task| Some((task, task.status.container.as_ref()?.sickness?))));
-        let level = if sick.iter().all(|(_, it)| it.is_ejected) { Level::Warning } else { Level::Broken };
+        let level = if sick.iter().all(|(_, sickness)| sickness.is_ejected) { Level::Warning } else { Level::Broken };
         let lines = sick.iter().map(|(task, Sickness { ailment, is_ejected })| match is_ejected {
             true => format!("{} gets no new clients, because it {ailment}", self.label(task)),
             false => format!(
@@ -73,7 +76,8 @@ impl Examined<'_> {
     /// A task that does not take its connections, at one port or at any.
     pub(super) fn backlog(&self, entrance: Option<&Entrance>) -> Option<Finding> {
         self.inspected().find_map(|(task, _)| {
-            let is_asked = |port| entrance.is_none_or(|it| self.target(task, it) == Some((Protocol::Tcp, port)));
+            let is_asked =
+                |port| entrance.is_none_or(|entrance| self.target(task, entrance) == Some((Protocol::Tcp, port)));
             let (port, count) = self.inspections.get(&task.id)?.backlogs.iter().find(|(port, _)| is_asked(**port))?;
             let found = format!(
                 "{} hangs or is overloaded: {count} connections wait to be accepted at {port}/tcp",
@@ -88,7 +92,7 @@ impl Examined<'_> {
         let faults = self.inspected().filter_map(|(task, sockets)| Some((task, self.fault(task, sockets, entrance)?)));
         let faults = Vec::from_iter(faults);
         let count = faults.len();
-        let (task, Fault { level, found: (before, after), fix }) = faults.into_iter().next()?;
+        let (task, Fault { level, before, after, fix }) = faults.into_iter().next()?;
         let more = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
         let level = if count < self.inspected().count() { Level::Warning } else { level };
         Some(Finding { level, ..Finding::warning(CHECK, format!("{before}{}{more}{after}", self.label(task)), fix) })
@@ -105,15 +109,16 @@ impl Examined<'_> {
         let key = (port.protocol, port.published_port);
         let target = match port.publish_mode {
             PublishMode::Ingress => {
-                let mut former = self.service.endpoint.iter().flat_map(|it| &it.former_targets);
-                let own =
-                    former.find(|it| it.spec_version == task.spec_version && (it.protocol, it.published_port) == key);
-                own.map_or(port.target_port, |it| it.target_port)
+                let mut former = self.service.endpoint.iter().flat_map(|endpoint| &endpoint.former_targets);
+                let own = former.find(|former| {
+                    former.spec_version == task.spec_version && (former.protocol, former.published_port) == key
+                });
+                own.map_or(port.target_port, |former| former.target_port)
             }
             PublishMode::Host => {
-                let own = task.endpoint.iter().flat_map(|it| &it.ports).chain(&task.status.ports);
-                let own = own.filter(|it| (it.protocol, it.published_port) == key);
-                own.min_by_key(|it| it.target_port != port.target_port)?.target_port
+                let own = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports).chain(&task.status.ports);
+                let own = own.filter(|published| (published.protocol, published.published_port) == key);
+                own.min_by_key(|published| published.target_port != port.target_port)?.target_port
             }
         };
         Some((port.protocol, target))
@@ -130,7 +135,7 @@ impl Examined<'_> {
         let only_at = |level, clients: &str, is_ipv6| {
             let after = format!(" listens on {port} only at {}{clients}", listed(bound.iter().map(IpAddr::to_string)));
             let fix = format!("make the program listen on {}", if is_ipv6 { "[::] too" } else { "0.0.0.0" });
-            Some(Fault { level, found: (String::new(), after), fix })
+            Some(Fault { level, before: String::new(), after, fix })
         };
         let takes =
             |own: &IpAddr| bound.iter().any(|at| at == own || at.is_unspecified() && at.is_ipv6() == own.is_ipv6());
@@ -142,9 +147,11 @@ impl Examined<'_> {
             _ if bound.iter().all(IpAddr::is_loopback) => only_at(Level::Broken, "", false),
             Entrance::At(address, ..) => only_at(Level::Broken, "", address.is_ipv6()),
             Entrance::Direct(network, ..) => {
-                let attached = task.networks.iter().find(|it| Some(it.network_id) == *network)?;
-                let (taken, missed): (Vec<_>, Vec<_>) = attached.addresses.iter().map(|it| it.address).partition(takes);
-                let (missed, level) = (missed.first()?, if taken.is_empty() { Level::Broken } else { Level::Warning });
+                let attached = task.networks.iter().find(|attachment| Some(attachment.network_id) == *network)?;
+                let (taken, missed): (Vec<_>, Vec<_>) =
+                    attached.addresses.iter().map(|cidr| cidr.address).partition(takes);
+                let missed = missed.first()?;
+                let level = if taken.is_empty() { Level::Broken } else { Level::Warning };
                 only_at(level, &format!(", and clients also get {missed}"), missed.is_ipv6())
             }
             Entrance::Published { is_ipv6, .. } => {
@@ -164,8 +171,8 @@ impl Examined<'_> {
     }
 
     fn absent(&self, (protocol, number): (Protocol, u16), sockets: &Sockets, entrance: &Entrance) -> Fault {
-        let published = || self.service.endpoint.iter().flat_map(|it| &it.ports);
-        let is_target = |(_, at): &(Protocol, SocketAddr)| published().any(|it| it.target_port == at.port());
+        let published = || self.service.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
+        let is_target = |(_, at): &(Protocol, SocketAddr)| published().any(|port| port.target_port == at.port());
         let is_other_protocol = sockets.iter().any(|(_, at)| at.port() == number);
         let (after, mut fix) = if sockets.is_empty() {
             let fix = match self.name().strip_prefix(CONTAINER_PREFIX) {
@@ -192,13 +199,14 @@ impl Examined<'_> {
         }
         Fault {
             level: Level::Broken,
-            found: (format!("nothing listens on {number}/{} in ", protocol.as_str()), after),
+            before: format!("nothing listens on {number}/{} in ", protocol.as_str()),
+            after,
             fix,
         }
     }
 }
 
-/// As `8000/tcp, 127.0.0.1:9000/tcp`.
+/// Lists the sockets, as in `8000/tcp, 127.0.0.1:9000/tcp`.
 pub(super) fn ports(sockets: &Sockets) -> String {
     let text = |(protocol, at): &(Protocol, SocketAddr)| {
         let at = if at.ip().is_loopback() { at.to_string() } else { at.port().to_string() };

@@ -20,14 +20,14 @@ use mesh_store::{Key, Tables, template};
 pub(super) struct Party {
     pub(super) service: Arc<Service>,
     pub(super) tasks: Vec<Arc<Task>>,
-    /// That of its oldest task that serves, else the service's.
+    /// The spec of the oldest task that serves, or else that of the service.
     pub(super) spec: TaskSpec,
     pub(super) networks: Vec<Arc<Network>>,
-    /// Its tasks that run on a node that is not down.
+    /// The number of tasks that run on a node that is not down.
     pub(super) running: usize,
-    /// That of its spec and those of its tasks, in lower case.
+    /// The host names of the spec and of the tasks, in lower case.
     host_names: BTreeSet<String>,
-    /// Those of its tasks that do not run, in lower case.
+    /// The host names of the tasks that do not run, in lower case.
     idle_host_names: BTreeSet<String>,
 }
 
@@ -38,8 +38,8 @@ impl Party {
         let containers = containers.filter_map(|task| Self::of_container(view, task));
         let service = find::<Service>(view, name.split('.').next().unwrap_or(name));
         service
-            .map(|it| Self::of_service(view, &it))
-            .or_else(|error| containers.max_by_key(|it| it.running).ok_or(error))
+            .map(|service| Self::of_service(view, &service))
+            .or_else(|error| containers.max_by_key(|container| container.running).ok_or(error))
     }
 
     /// The services, then the containers.
@@ -65,10 +65,11 @@ impl Party {
     fn new(view: &Tables, service: Arc<Service>, tasks: Vec<Arc<Task>>) -> Self {
         let is_down = |id| view.nodes().get(id).is_some_and(|node| node.status.state == NodeState::Down);
         let running =
-            tasks.iter().filter(|it| it.status.state == TaskState::Running && !it.node_id.is_some_and(is_down));
-        let oldest = running.clone().filter(|it| is_serving(it)).min_by_key(|it| it.meta.created_at);
+            tasks.iter().filter(|task| task.status.state == TaskState::Running && !task.node_id.is_some_and(is_down));
+        let oldest = running.clone().filter(|task| is_serving(task)).min_by_key(|task| task.meta.created_at);
         let spec = oldest.map_or_else(|| template(&service), |task| task.spec.clone());
-        let networks = spec.networks.iter().filter_map(|it| view.networks().get(it.network_id).cloned()).collect();
+        let networks =
+            spec.networks.iter().filter_map(|attachment| view.networks().get(attachment.network_id).cloned()).collect();
         let node = |task: &Task| view.nodes().get(task.node_id?)?.description.as_ref();
         let own =
             running.clone().flat_map(|task| host_names(task, node(task))).chain([spec.container.hostname.clone()]);
@@ -80,10 +81,10 @@ impl Party {
     }
 
     pub(super) fn serving(&self) -> impl Iterator<Item = &Arc<Task>> {
-        self.tasks.iter().filter(|it| is_serving(it))
+        self.tasks.iter().filter(|task| is_serving(task))
     }
 
-    /// As flows and rules have it.
+    /// The party's name, as flows and rules have it.
     pub(super) fn name(&self) -> &str {
         &self.service.spec.annotations.name
     }
@@ -94,18 +95,18 @@ impl Party {
 
     /// Whether its tasks use the network of their hosts.
     pub(super) fn is_in_host(&self) -> bool {
-        self.networks.iter().any(|it| it.is_host())
+        self.networks.iter().any(|network| network.is_host())
     }
 
-    /// Its name in its Compose file, if it is in the host's network. Elsewhere that is an alias.
+    /// The party's name in its Compose file, if it is in the host's network. Elsewhere that is an alias.
     fn key_in_host(&self) -> Option<&str> {
         let stack = self.service.spec.annotations.labels.get(STACK_LABEL).filter(|_| self.is_in_host())?;
         self.name().strip_prefix(stack.as_str())?.strip_prefix('_')
     }
 
-    /// Its name, aliases and host names, in lower case.
+    /// The party's name, aliases and host names, in lower case.
     pub(super) fn names(&self) -> BTreeSet<String> {
-        let aliases = self.spec.networks.iter().flat_map(|it| &it.aliases).map(String::as_str);
+        let aliases = self.spec.networks.iter().flat_map(|attachment| &attachment.aliases).map(String::as_str);
         let own = [self.name(), self.name().trim_start_matches(CONTAINER_PREFIX)];
         aliases
             .chain(own)
@@ -115,47 +116,49 @@ impl Party {
             .collect()
     }
 
-    /// Its rule in one network, or with all its networks that of its published ports.
+    /// The party's rule in one network, or with all its networks that of its published ports.
     pub(super) fn rule_in(&self, networks: &[Arc<Network>]) -> Option<AccessRule> {
         AccessRule::at_ports(
             &self.service.spec.annotations.labels,
-            networks.iter().map(|it| &it.spec.annotations.labels),
+            networks.iter().map(|network| &network.spec.annotations.labels),
         )
     }
 
     /// The overlay networks of both, in the order in which this one resolves names.
     pub(super) fn shared_networks(&self, other: &Self) -> impl Iterator<Item = &Arc<Network>> {
-        self.networks.iter().filter(|own| !own.is_host() && other.networks.iter().any(|it| it.id == own.id))
+        self.networks.iter().filter(|own| !own.is_host() && other.networks.iter().any(|theirs| theirs.id == own.id))
     }
 
     /// Whether a flow with this port has come by a published port, as far as the number tells.
     pub(super) fn is_only_published(&self, port: u16) -> bool {
         let published = self.published();
-        published.iter().any(|it| it.published_port == port) && published.iter().all(|it| it.target_port != port)
+        published.iter().any(|config| config.published_port == port)
+            && published.iter().all(|config| config.target_port != port)
     }
 
-    /// Whether it has no route out of its networks.
+    /// Whether the party has no route out of its networks.
     pub(super) fn is_shut_in(&self) -> bool {
         !self.networks.is_empty()
-            && self.networks.iter().all(|it| it.spec.internal)
+            && self.networks.iter().all(|network| network.spec.internal)
             && self.published().is_empty()
-            && self.tasks.iter().all(|it| it.networks.is_empty() || it.bridge_link().is_none())
+            && self.tasks.iter().all(|task| task.networks.is_empty() || task.bridge_link().is_none())
     }
 
-    /// Whether it has a name or alias in a network.
+    /// Whether the party has a name or alias in a network.
     pub(super) fn is_called(&self, name: &str, network: NetworkId) -> bool {
         let name = name.strip_prefix("tasks.").filter(|_| !self.is_container()).unwrap_or(name);
-        let attached = self.spec.networks.iter().filter(|it| it.network_id == network);
+        let attached = self.spec.networks.iter().filter(|attachment| attachment.network_id == network);
         let own = self.name().trim_start_matches(CONTAINER_PREFIX);
-        let mut names =
-            attached.flat_map(|it| it.aliases.iter().map(String::as_str).chain([own]).chain(self.key_in_host()));
-        names.any(|it| it.eq_ignore_ascii_case(name))
+        let mut names = attached.flat_map(|attachment| {
+            attachment.aliases.iter().map(String::as_str).chain([own]).chain(self.key_in_host())
+        });
+        names.any(|known| known.eq_ignore_ascii_case(name))
     }
 
     /// Whether a name resolves to it in a network, if no other has it. A host name is one of its tasks.
     pub(super) fn answers_to(&self, name: &str, network: NetworkId) -> bool {
         let is_host_name = self.host_names.contains(&name.to_ascii_lowercase());
-        self.is_called(name, network) || is_host_name && self.networks.iter().any(|it| it.id == network)
+        self.is_called(name, network) || is_host_name && self.networks.iter().any(|joined| joined.id == network)
     }
 
     /// Whether another has this name in one of its networks.
@@ -173,18 +176,26 @@ impl Party {
         self.addresses().find(|(_, own)| *own == address).map(|(network, _)| network)
     }
 
-    /// Its VIPs, and the addresses of its tasks that have not ended.
+    /// The party's VIPs, and the addresses of its tasks that have not ended.
     pub(super) fn addresses(&self) -> impl Iterator<Item = (NetworkId, IpAddr)> {
-        let vips = self.service.endpoint.iter().flat_map(|it| &it.vips).map(|it| (it.network_id, it.address));
-        let attached = self.tasks.iter().filter(|it| !it.status.state.is_terminal()).flat_map(|it| &it.networks);
-        let own = attached.flat_map(|it| it.addresses.iter().map(|address| (it.network_id, *address)));
+        let vips =
+            self.service.endpoint.iter().flat_map(|endpoint| &endpoint.vips).map(|vip| (vip.network_id, vip.address));
+        let attached =
+            self.tasks.iter().filter(|task| !task.status.state.is_terminal()).flat_map(|task| &task.networks);
+        let own = attached
+            .flat_map(|attachment| attachment.addresses.iter().map(|address| (attachment.network_id, *address)));
         vips.chain(own).map(|(network, cidr)| (network, cidr.address))
     }
 
     /// The published ports, with the numbers that nodes have chosen.
     pub(super) fn published(&self) -> Vec<&Port> {
         let running = self.tasks.iter().filter(|task| task.status.state == TaskState::Running);
-        let all = self.service.endpoint.iter().flat_map(|it| &it.ports).chain(running.flat_map(|it| &it.status.ports));
+        let all = self
+            .service
+            .endpoint
+            .iter()
+            .flat_map(|endpoint| &endpoint.ports)
+            .chain(running.flat_map(|task| &task.status.ports));
         all.filter(|port| port.published_port != 0).collect()
     }
 }

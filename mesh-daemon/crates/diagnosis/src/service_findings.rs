@@ -63,7 +63,7 @@ impl<'a> Examined<'a> {
         &self.service.spec.annotations.name
     }
 
-    /// As `web.1 on node2`.
+    /// Names a task and its node, as in `web.1 on node2`.
     pub(super) fn label(&self, task: &Task) -> String {
         let slot = if task.slot == 0 { String::new() } else { format!(".{}", task.public_slot()) };
         let node = self.node(task).map(|node| format!(" on {}", node.name())).unwrap_or_default();
@@ -79,7 +79,8 @@ impl<'a> Examined<'a> {
 
     /// The cause that a task shows, and what to do.
     pub(super) fn cause(&self, task: &Task) -> (String, String) {
-        let (name, error) = (self.name(), task.status.err.trim().replace(char::is_control, " "));
+        let name = self.name();
+        let error = task.status.err.trim().replace(char::is_control, " ");
         let reason = task.status.reason();
         let is_interrupted =
             task.is_last_attempt && task.status.state != TaskState::Complete && !self.has_crashed(task);
@@ -136,7 +137,8 @@ impl<'a> Examined<'a> {
     fn home(&self, task: &Task) -> Option<String> {
         let slot = mesh_volume::Slot::of_task(self.view, task).filter(|_| fits_no_node(task))?;
         let registry = mesh_volume::Registry::new(self.view);
-        Some(registry.home_node(&slot).filter(|_| registry.has_data(&slot))?.1.to_owned())
+        let (_, name) = registry.home_node(&slot).filter(|_| registry.has_data(&slot))?;
+        Some(name.to_owned())
     }
 
     /// The nodes that meet the constraints of a task without a node, but take no task.
@@ -151,7 +153,7 @@ impl<'a> Examined<'a> {
 
     /// What the scheduler only counts: the constraints that no node meets, and the nodes that do but take no task.
     fn obstacles(&self, task: &Task) -> String {
-        if !fits_no_node(task) && !task.status.reason().is_some_and(|it| it.has_filter(Filter::Constraints)) {
+        if !fits_no_node(task) && !task.status.reason().is_some_and(|reason| reason.has_filter(Filter::Constraints)) {
             return String::new();
         }
         let constraints = &task.spec.placement.constraints;
@@ -167,11 +169,13 @@ impl<'a> Examined<'a> {
         parts.into_iter().filter(|(_, list)| !list.is_empty()).map(|(start, list)| start.to_owned() + &list).collect()
     }
 
-    /// What the condition says of its tasks. A service that works may still have a warning of what has just happened.
+    /// What the condition says of the service's tasks. A service that works may still have a warning of what has just happened.
     pub fn tasks(&self) -> Option<Finding> {
         let Condition { reason, running, expected, ref task_id, .. } = self.condition;
-        let (name, witness) = (self.name(), self.all_tasks().find(|it| it.id.to_string() == *task_id).map(Arc::as_ref));
-        let (crashes, has_run) = (self.crashes(), witness.is_none_or(|task| task.status.state != TaskState::Rejected));
+        let name = self.name();
+        let witness = self.all_tasks().find(|task| task.id.to_string() == *task_id).map(Arc::as_ref);
+        let crashes = self.crashes();
+        let has_run = witness.is_none_or(|task| task.status.state != TaskState::Rejected);
         match reason {
             ServiceReason::NoAddress if self.condition.state == ServiceState::Progressing => None,
             ServiceReason::CrashLoop if has_run => {
@@ -226,7 +230,8 @@ impl<'a> Examined<'a> {
 
     /// What is wrong with the runs of a scheduled job.
     fn schedule(&self, witness: Option<&Task>) -> Option<Finding> {
-        let (name, (schedule, status)) = (self.name(), self.service.schedule()?);
+        let name = self.name();
+        let (schedule, status) = self.service.schedule()?;
         let again = format!("`meshctl service update --force {name}` starts a run now");
         let success = status
             .last_success
@@ -237,8 +242,8 @@ impl<'a> Examined<'a> {
                 format!("see `meshctl service logs {name}`, or raise {TIMEOUT_LABEL}"),
             ),
             (Some((RunResult::Failed, at)), _) => {
-                let (cause, fix) =
-                    witness.map_or((String::new(), format!("see `meshctl service ps {name}`")), |it| self.cause(it));
+                let (cause, fix) = witness
+                    .map_or((String::new(), format!("see `meshctl service ps {name}`")), |task| self.cause(task));
                 (format!("its run has failed at {at:.0}; {cause}"), fix)
             }
             (_, Some((begun, at))) => (
@@ -265,7 +270,8 @@ impl<'a> Examined<'a> {
 
     /// A crash loop or a lack of memory that has passed.
     fn recovery(&self) -> Option<Finding> {
-        let (task, crashes) = (self.witness()?, self.crashes());
+        let task = self.witness()?;
+        let crashes = self.crashes();
         if crashes >= CRASH_LOOP && !self.service.spec.mode.is_job() {
             let again = format!(" again for a minute or more, after {crashes} ends in 10 minutes");
             return Some(self.count(Some(task), if task.status.state == TaskState::Rejected { "" } else { &again }));
@@ -338,7 +344,8 @@ impl<'a> Examined<'a> {
 
     /// Replicas that have come together on one node, as after a reboot of the other.
     pub(super) fn spread(&self) -> Option<Finding> {
-        let (name, spec) = (self.name(), &self.service.spec.task);
+        let name = self.name();
+        let spec = &self.service.spec.task;
         let wanted = Vec::from_iter(self.all_tasks().filter(|task| task.desired_state <= TaskState::Running));
         let [first, _, ..] = wanted[..] else { return None };
         let is_with_it = |task: &&Arc<Task>| task.node_id == first.node_id && task.slot != 0 && self.is_running(task);

@@ -27,7 +27,7 @@ impl Examined<'_> {
         let held = held
             .iter()
             .take(if reserves { 3 } else { 2 })
-            .find(|(filter, _)| task.status.reason().is_some_and(|it| it.has_filter(*filter)));
+            .find(|(filter, _)| task.status.reason().is_some_and(|reason| reason.has_filter(*filter)));
         if let Some((_, held)) = held.filter(|_| is_unplaced(task) && task.starts_first) {
             let command = format!("meshctl service update --force --update-order stop-first {}", self.name());
             fix = format!("with start-first the old task keeps {held}: make room for both, or run `{command}`");
@@ -37,12 +37,12 @@ impl Examined<'_> {
         Some(self.finding(format!("{}: {what}; {cause}", self.name()), fix))
     }
 
-    /// What is wrong with its update.
+    /// What is wrong with the update of the service.
     pub fn update(&self) -> Option<Finding> {
         let status = self.service.update_status.as_ref()?;
         let pause = self.pause();
         let failed = self.last_crash(|task| pause.is_none() || self.is_current(task));
-        let cause = failed.map(|task| format!("; {}", self.cause(task).0)).unwrap_or_default();
+        let cause = failed.map(|task| self.cause(task)).map(|(cause, _fix)| format!("; {cause}")).unwrap_or_default();
         let name = self.name();
         let what = match status.state {
             UpdateState::RollbackCompleted
@@ -81,9 +81,11 @@ impl Examined<'_> {
         Some(self.finding(format!("{name}: its {what} is paused{cause}"), fix))
     }
 
-    /// After a second change, such as of its scale, the previous spec is that of the failed update.
+    /// Whether the previous spec works. After a second change, such as of the scale, the previous spec is that of the failed update.
     fn has_working_previous_spec(&self) -> bool {
-        let Some(previous) = self.service.previous_spec.as_ref().filter(|it| it.task != self.service.spec.task) else {
+        let Some(previous) =
+            self.service.previous_spec.as_ref().filter(|previous| previous.task != self.service.spec.task)
+        else {
             return false;
         };
         let has_it = |task: &&Arc<Task>| task.spec == previous.task;
@@ -100,14 +102,16 @@ impl Examined<'_> {
         let mut by_architecture = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
         for task in self.serving() {
             let Some(inspection) = self.inspections.get(&task.id) else { continue };
-            let architecture =
-                self.node(task).and_then(|it| it.description.as_ref()).map(|it| &it.platform.architecture);
+            let architecture = self
+                .node(task)
+                .and_then(|node| node.description.as_ref())
+                .map(|description| &description.platform.architecture);
             let image = &task.spec.container.image;
             let id = image.split_once('@').map_or(inspection.image_id.as_str(), |(_, digest)| digest);
             by_architecture.entry(architecture).or_default().entry(id).or_default().push(task);
         }
         let describe = |(id, tasks): (&str, Vec<&Arc<Task>>)| {
-            let image = tasks.first().and_then(|it| it.spec.container.image.split('@').next()).unwrap_or_default();
+            let image = tasks.first().and_then(|task| task.spec.container.image.split('@').next()).unwrap_or_default();
             let id: String = id.trim_start_matches("sha256:").chars().take(12).collect();
             format!("{image} ({id}) in {}", listed(tasks.iter().map(|task| self.label(task))))
         };

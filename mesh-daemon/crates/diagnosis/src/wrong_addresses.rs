@@ -62,11 +62,13 @@ pub(super) fn find<'a>(
             // A task that drains has lost its name, and still serves. A service that is gone had the address at the time.
             let reached = by_name.get(flow.destination.as_str());
             let is_meant =
-                !flow.destination.starts_with('(') && reached.is_none_or(|it| is_called(it, &call.former_name));
+                !flow.destination.starts_with('(') && reached.is_none_or(|party| is_called(party, &call.former_name));
             return (!is_meant).then_some(Kind::Stale);
         }
         let address = call.address.parse().ok()?;
-        if let Some(own) = source.networks.iter().find(|it| it.subnets.iter().any(|it| it.subnet.contains(address))) {
+        if let Some(own) =
+            source.networks.iter().find(|network| network.subnets.iter().any(|pool| pool.subnet.contains(address)))
+        {
             // What goes to a higher port is a reply to a task that has ended.
             let is_call = !flow.drops.is_empty() && (1..FIRST_EPHEMERAL_PORT).contains(&flow.port);
             return is_call.then(|| Kind::Vacant { network: own.spec.annotations.name.clone() });
@@ -93,7 +95,7 @@ pub(super) fn ambiguity_advice(name: &str, others: &str) -> String {
 
 /// Begins the advice if only another stack has a short name. Joining its network may lead staging to the database of production.
 pub(super) fn other_stack_advice(source: &Party, owner: &Party, name: &str) -> Option<String> {
-    let [own, its] = [source, owner].map(|it| it.service.spec.annotations.labels.get(STACK_LABEL));
+    let [own, its] = [source, owner].map(|party| party.service.spec.annotations.labels.get(STACK_LABEL));
     let (own, its) = own.zip(its).filter(|(own, its)| own != its && !own.is_empty())?;
     (owner.name().eq_ignore_ascii_case(&format!("{its}_{name}")) && !source.knows(owner, name)).then(|| {
         format!("stack {own} has no {name}: take a name from `meshctl stack services {own}`; only if another stack's is meant, ")
@@ -111,8 +113,8 @@ pub(super) fn vacancy_advice(network: &str) -> String {
 
 fn astray(source: &Party, owner: &Party, network: NetworkId) -> Option<Kind> {
     let name = |network: &Network| network.spec.annotations.name.clone();
-    let network = name(owner.networks.iter().find(|it| it.id == network)?);
-    let shared = owner.networks.iter().find(|it| source.networks.contains(it)).map(|it| name(it));
+    let network = name(owner.networks.iter().find(|joined| joined.id == network)?);
+    let shared = owner.networks.iter().find(|joined| source.networks.contains(joined)).map(|joined| name(joined));
     Some(Kind::Astray { owner: owner.name().to_owned(), network, shared })
 }
 
@@ -140,11 +142,11 @@ pub(super) fn failed_lookups(view: &Tables, lookups: &[Lookup]) -> Vec<Finding> 
         by_name
     });
     let finding = |Lookup { source: from, name, seconds_ago: age, is_unanswered, .. }: &Lookup| {
-        let source = by_name.get(&from.to_ascii_lowercase())?.iter().find(|it| it.name() == from)?;
+        let source = by_name.get(&from.to_ascii_lowercase())?.iter().find(|party| party.name() == from)?;
         let age = if *age < 120 { format!("{age} s") } else { format!("{} min", age / 60) };
         let failed = format!("{from} could not resolve {name} {age} ago");
         let Some(owners) = by_name.get(name) else {
-            if let Some((cause, fix)) = parties.iter().find(|it| it.has_idle_host(name)).map(idle_host) {
+            if let Some((cause, fix)) = parties.iter().find(|party| party.has_idle_host(name)).map(idle_host) {
                 return Some(Finding::warning("dns", format!("{failed}: {cause}"), fix));
             }
             if *is_unanswered {
@@ -154,16 +156,17 @@ pub(super) fn failed_lookups(view: &Tables, lookups: &[Lookup]) -> Vec<Finding> 
             let fix = "correct the name, or create that service: see `meshctl service ls`";
             return Some(Finding::warning("dns", format!("{failed}: no service has that name or alias"), fix));
         };
-        let is_off =
-            |it: &&&Party| it.service.replicas() == Some(0) && !it.service.is_asleep() && source.knows(it, name);
-        if let Some(owner) = owners.iter().find(is_off).map(|it| it.name()) {
+        let is_off = |party: &&&Party| {
+            party.service.replicas() == Some(0) && !party.service.is_asleep() && source.knows(party, name)
+        };
+        if let Some(owner) = owners.iter().find(is_off).map(|party| party.name()) {
             let fix = format!("run `meshctl service scale {owner}=1`");
             return Some(Finding::warning("dns", format!("{failed}: {owner} is scaled to 0"), fix));
         }
         if owners.iter().any(|owner| owner.name() == from || source.knows(owner, name)) {
             return None;
         }
-        let shares = |owner: &&Party| owner.networks.iter().any(|it| source.networks.contains(it));
+        let shares = |owner: &&Party| owner.networks.iter().any(|network| source.networks.contains(network));
         if let Some(owner) = owners.iter().copied().find(shares).map(Party::name) {
             let found = format!("{failed}: it is an alias of {owner} only in a network that {from} is not in");
             return Some(Finding::warning(
@@ -172,32 +175,33 @@ pub(super) fn failed_lookups(view: &Tables, lookups: &[Lookup]) -> Vec<Finding> 
                 format!("call {owner}, or give it that alias in the network of both"),
             ));
         }
-        let can_join = !source.is_in_host() && !owners.iter().all(|it| it.is_in_host());
+        let can_join = !source.is_in_host() && !owners.iter().all(|party| party.is_in_host());
         let how = if can_join { "put both into one network" } else { "the host's network has no names of services" };
         let doubts: Option<Vec<_>> = owners.iter().map(|owner| other_stack_advice(source, owner, name)).collect();
         let doubt = doubts.and_then(|mut all| all.pop()).unwrap_or_default();
-        let owners = listed(owners.iter().map(|it| it.name().to_owned()));
+        let owners = listed(owners.iter().map(|party| party.name().to_owned()));
         let found = format!("{failed}: it shares no network with {owners}");
         Some(Finding::warning("dns", found, format!("{doubt}{how}: see `meshctl explain {from} {name}`")))
     };
     let mut newest = Vec::from_iter(lookups);
-    newest.sort_by_key(|it| (&it.source, &it.name, it.seconds_ago));
-    newest.dedup_by_key(|it| (&it.source, &it.name));
+    newest.sort_by_key(|lookup| (&lookup.source, &lookup.name, lookup.seconds_ago));
+    newest.dedup_by_key(|lookup| (&lookup.source, &lookup.name));
     // Names of services come first, and one source that guesses names hides no other.
-    newest.sort_by_key(|it| (&it.source, !by_name.contains_key(&it.name), it.name.contains('.')));
+    newest.sort_by_key(|lookup| (&lookup.source, !by_name.contains_key(&lookup.name), lookup.name.contains('.')));
     let of_source = |own: &[&Lookup]| {
         capped(own.iter().copied().filter_map(finding), MAX_NAMES, "see `meshctl flows --all -o json`")
     };
     newest.chunk_by(|one, other| one.source == other.source).flat_map(of_source).collect()
 }
 
-/// One finding for each source and what it has meant, so that one busy source hides no other.
+/// Makes one finding for each source and what it has meant, so that one busy source hides no other.
 pub(super) fn findings<'a>(mistakes: impl Iterator<Item = &'a Mistake<'a>>) -> Vec<Finding> {
     let mut sorted = Vec::from_iter(mistakes);
-    sorted.sort_by_key(|it| (&it.flow.source, it.meant(), it.call.seconds_ago));
-    sorted.dedup_by_key(|it| (&it.flow.source, it.meant()));
-    let of_source =
-        |own: &[&Mistake<'_>]| capped(own.iter().map(|it| it.finding()), MAX_LISTED, "see `meshctl flows -o json`");
+    sorted.sort_by_key(|mistake| (&mistake.flow.source, mistake.meant(), mistake.call.seconds_ago));
+    sorted.dedup_by_key(|mistake| (&mistake.flow.source, mistake.meant()));
+    let of_source = |own: &[&Mistake<'_>]| {
+        capped(own.iter().map(|mistake| mistake.finding()), MAX_LISTED, "see `meshctl flows -o json`")
+    };
     sorted.chunk_by(|one, other| one.flow.source == other.flow.source).flat_map(of_source).collect()
 }
 
@@ -207,7 +211,7 @@ impl Mistake<'_> {
         match &self.kind {
             Kind::Stale => is_called(party, &self.call.former_name),
             Kind::Vacant { network } => {
-                party.networks.iter().any(|it| it.spec.annotations.name == *network)
+                party.networks.iter().any(|joined| joined.spec.annotations.name == *network)
                     && port.is_none_or(|(_, port)| port == self.flow.port)
             }
             Kind::Astray { owner, .. } => owner == party.name(),
@@ -222,7 +226,8 @@ impl Mistake<'_> {
     }
 
     fn finding(&self) -> Finding {
-        let (Flow { source, destination, .. }, Call { address, former_name, seconds_ago, .. }) = (self.flow, self.call);
+        let Flow { source, destination, .. } = self.flow;
+        let Call { address, former_name, seconds_ago, .. } = self.call;
         let (what, fix) = match &self.kind {
             Kind::Stale => {
                 let heir = if destination.starts_with('(') { "nobody" } else { destination };

@@ -10,12 +10,15 @@ use crate::types::{self, DeploymentState};
 /// The deployments that are under way, and those that have left half a release which nobody has touched since.
 pub(super) fn findings(view: &Tables) -> impl Iterator<Item = Finding> {
     latest(view).filter_map(|types::Deployment { id, stack, state, pending, left, .. }| {
-        let (version, word) =
-            (view.deployments().get(id.parse().ok()?)?.meta.version, types::word(state).replace('_', " "));
-        let has_services = view.services().iter().any(|it| it.spec.annotations.labels.get(STACK_LABEL) == Some(&stack));
-        let is_left =
-            |name: &&String| has_services && view.services().named(name).is_none_or(|it| it.spec_version < version);
-        let is_untouched = |name: &String| view.services().named(name).is_some_and(|it| it.spec_version <= version);
+        let version = view.deployments().get(id.parse().ok()?)?.meta.version;
+        let word = types::word(state).replace('_', " ");
+        let has_services =
+            view.services().iter().any(|service| service.spec.annotations.labels.get(STACK_LABEL) == Some(&stack));
+        let is_left = |name: &&String| {
+            has_services && view.services().named(name).is_none_or(|service| service.spec_version < version)
+        };
+        let is_untouched =
+            |name: &String| view.services().named(name).is_some_and(|service| service.spec_version <= version);
         let left = Vec::from_iter(left.into_iter().filter(is_untouched));
         let (found, other) = match state {
             DeploymentState::Paused => {

@@ -8,7 +8,7 @@ use mesh_store::Tables;
 /// An import that is neither finished nor undone.
 pub(super) fn finding(view: &Tables) -> Option<Finding> {
     let import = of(view)?;
-    if view.import_groups().iter().all(|it| matches!(it.phase, Phase::Waiting | Phase::Returned)) {
+    if view.import_groups().iter().all(|group| matches!(group.phase, Phase::Waiting | Phase::Returned)) {
         return None;
     }
     if import.goal == Goal::Import && has_moved(view) {

@@ -26,12 +26,12 @@ pub fn complete(view: &Tables, findings: &mut Vec<Finding>) {
 
 /// Gossip cannot tell a stopped daemon from a blocked UDP port. A daemon that has just sent its findings runs.
 fn name_blocked_gossip(view: &Tables, findings: &mut [Finding]) {
-    let has_answered = |name: &str| findings.iter().any(|it| it.node == name && it.level == Level::Ok);
+    let has_answered = |name: &str| findings.iter().any(|finding| finding.node == name && finding.level == Level::Ok);
     let running = view.nodes().iter().filter(|node| has_answered(node.name()));
     let running: BTreeSet<_> = running.filter_map(|node| Some(node.gossip_addr?.to_string())).collect();
-    for finding in findings.iter_mut().filter(|it| it.check == "7946/udp") {
+    for finding in findings.iter_mut().filter(|finding| finding.check == "7946/udp") {
         if let Some((address, _)) =
-            finding.found.split_once(" answers no probe").filter(|(it, _)| running.contains(*it))
+            finding.found.split_once(" answers no probe").filter(|(peer, _)| running.contains(*peer))
         {
             let found = format!("{address} answers no probe, although its daemon runs");
             let blocked =
@@ -44,7 +44,7 @@ fn name_blocked_gossip(view: &Tables, findings: &mut [Finding]) {
 /// A node that is down is the cause of many other findings.
 fn put_causes_first(view: &Tables, findings: &mut [Finding]) {
     let is_down = |name: &str| view.nodes().by_name(name).any(|node| node.status.state == NodeState::Down);
-    findings.sort_by_cached_key(|it| it.node.is_empty() || !is_down(&it.node));
+    findings.sort_by_cached_key(|finding| finding.node.is_empty() || !is_down(&finding.node));
 }
 
 #[cfg(test)]
@@ -57,5 +57,5 @@ async fn a_node_that_is_down_comes_first() {
     store.update(|tx| tx.create(node.clone())).await.unwrap();
     let mut findings = ["b", "", "dead", "a"].map(|node| Finding { node: node.to_owned(), ..Finding::ok("", "") });
     put_causes_first(&store.view(), &mut findings);
-    assert_eq!(findings.map(|it| it.node), ["dead", "b", "", "a"]);
+    assert_eq!(findings.map(|finding| finding.node), ["dead", "b", "", "a"]);
 }

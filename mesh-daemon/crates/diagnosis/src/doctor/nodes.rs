@@ -21,17 +21,17 @@ pub struct Answer<'a> {
     pub node: &'a Node,
     /// Whether the node is a Raft voter.
     pub has_vote: bool,
-    /// Its report, or why there is none.
+    /// The node's report, or why there is none.
     pub report: Result<Report, String>,
-    /// When that arrived, by the examiner's clock.
+    /// When the report arrived, by the examiner's clock.
     pub received_at: Timestamp,
 }
 
 /// The manager that has asked.
 pub struct Examiner<'a> {
-    /// Its id.
+    /// The manager's id.
     pub node: NodeId,
-    /// Its host name, under which the findings about the whole swarm appear.
+    /// The manager's host name, under which the findings about the whole swarm appear.
     pub hostname: &'a str,
 }
 
@@ -45,7 +45,9 @@ pub struct Verdict {
 
 /// Judges the nodes, the tunnels between them, and their place in the swarm.
 pub fn judge(view: &Tables, examiner: Examiner<'_>, answers: Vec<Answer<'_>>, now: Timestamp) -> Verdict {
-    let (mut findings, mut reports, mut silent) = (Vec::new(), Vec::new(), Vec::new());
+    let mut findings = Vec::new();
+    let mut reports = Vec::new();
+    let mut silent = Vec::new();
     for Answer { node, has_vote, report, received_at } in answers {
         if let Some(problem) = node.manager_problem(|_| has_vote) {
             let fix = "this manager cannot be elected leader; if this persists, see its daemon's log or run `docker node demote`";

@@ -16,15 +16,15 @@ pub const MAX_MEMBERS: usize = 64;
 /// The results of one node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Report {
-    /// Its host name.
+    /// The node's host name.
     pub hostname: String,
-    /// What it has found out about itself.
+    /// What the node has found out about itself.
     pub findings: Vec<Finding>,
-    /// The address of its tunnels.
+    /// The address of the node's tunnels.
     pub vtep: IpAddr,
-    /// Its smallest path MTU to any node.
+    /// The node's smallest path MTU to any node.
     pub mtu: u32,
-    /// The VTEPs that it probed; a subset in a large swarm.
+    /// The VTEPs that the node probed; a subset in a large swarm.
     #[serde(default)]
     pub sent_to: Vec<IpAddr>,
     /// The longest VXLAN probe received from each sender. None if the node could not listen.
@@ -32,10 +32,10 @@ pub struct Report {
     /// The senders of received ESP probes.
     #[serde(default)]
     pub esp: Option<BTreeSet<IpAddr>>,
-    /// The UDP port that it sent them to; None for IP protocol 50.
+    /// The UDP port to which the node sent its ESP probes; None for IP protocol 50.
     #[serde(default)]
     pub esp_udp_port: Option<NonZeroU16>,
-    /// Its clock when the report was finished.
+    /// The node's clock when the report was finished.
     pub now: Timestamp,
 }
 
@@ -88,7 +88,7 @@ pub(super) fn tunnels(reports: &[Report], silent: &[(String, IpAddr)]) -> Vec<Fi
     findings
 }
 
-/// As [`esp`], unless all ESP of the swarm travels to the VXLAN port, where the tunnel probes cover it.
+/// Judges the ESP probes with [`esp`], unless all ESP of the swarm travels to the VXLAN port, where the tunnel probes cover it.
 pub(super) fn esp_of(view: &Tables, reports: &[Report]) -> Vec<Finding> {
     let Some(cluster) = view.cluster() else { return Vec::new() };
     let plain = view.nodes().iter().filter(|node| !cluster.encrypt().applies(&node.vteps, &[])).count();

@@ -42,14 +42,16 @@ pub fn findings(view: &Tables, recent: Evidence, ever: Flows, now: Timestamp) ->
     findings.extend(
         [denials(view, &flows, LATELY), bans(&flows, LATELY), rate_limits(&flows), closed_ports(&flows)].concat(),
     );
-    let kept_out = of_tasks(view, &flows).map(|(_, it)| Finding { level: Level::Warning, ..it });
+    let kept_out = of_tasks(view, &flows).map(|(_, finding)| Finding { level: Level::Warning, ..finding });
     findings.extend(capped(kept_out, MAX_LISTED, "see `meshctl flows --drops`"));
     let mut inward = BTreeMap::<_, Vec<_>>::new();
     for flow in &flows {
         inward.entry(&flow.destination).or_default().push(flow);
     }
-    let services: BTreeMap<_, _> = view.services().iter().map(|it| (&it.spec.annotations.name, it)).collect();
-    let (mut healthy, mut failed) = (0, BTreeMap::new());
+    let services: BTreeMap<_, _> =
+        view.services().iter().map(|service| (&service.spec.annotations.name, service)).collect();
+    let mut healthy = 0;
+    let mut failed = BTreeMap::new();
     let doubts = view.networks().iter().flat_map(|network| access_rules::network_doubts(view, &network.spec, &[]));
     findings.extend(doubts.map(|doubt| Finding::warning("rule", doubt, "")));
     for service in services.into_values() {
@@ -70,14 +72,14 @@ pub fn findings(view: &Tables, recent: Evidence, ever: Flows, now: Timestamp) ->
         ];
         let doubts = access_rules::doubts(view, service, &[]).into_iter();
         let own = own.into_iter().flatten().chain(examined.refusals(inward, LATELY));
-        let own: Vec<_> = own.chain(doubts.map(|it| Finding::warning("rule", it, ""))).collect();
+        let own: Vec<_> = own.chain(doubts.map(|doubt| Finding::warning("rule", doubt, ""))).collect();
         healthy += usize::from(own.is_empty() && examined.condition.state.has_converged());
         findings.extend(own);
     }
     findings.extend(Parties::of(view).tolerated(&inspections, &ever.flows));
     let earlier = EarlierCalls { view, failed, now };
-    let named = BTreeSet::from_iter(flows.iter().filter(|it| it.has_trouble()).map(Flow::key).chain(misled));
-    let others = ever.flows.into_iter().filter(|it| it.has_trouble() && !named.contains(&it.key()));
+    let named = BTreeSet::from_iter(flows.iter().filter(|flow| flow.has_trouble()).map(Flow::key).chain(misled));
+    let others = ever.flows.into_iter().filter(|flow| flow.has_trouble() && !named.contains(&flow.key()));
     findings.extend(earlier.findings(&inspections, others.collect()));
     lookups.extend(ever.failed_lookups.into_iter().filter(|lookup| earlier.may_be_cause(lookup)));
     findings.extend(wrong_addresses::failed_lookups(view, &lookups));

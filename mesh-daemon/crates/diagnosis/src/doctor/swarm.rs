@@ -19,10 +19,8 @@ pub(super) fn renamed(view: &Tables) -> impl Iterator<Item = Finding> {
     let names = view.nodes().iter().flat_map(|node| node.former_hostnames.iter().map(move |former| (node, former)));
     names.filter_map(|(node, former)| {
         let users = view.services().iter().filter(|service| service.spec.task.placement.names_host(former));
-        let (users, name) = (
-            Vec::from_iter(users.map(|service| service.spec.annotations.name.as_str())),
-            &node.description.as_ref()?.hostname,
-        );
+        let users = Vec::from_iter(users.map(|service| service.spec.annotations.name.as_str()));
+        let name = &node.description.as_ref()?.hostname;
         let found =
             format!("was renamed from {former}, and constraints on that name still match it: {}", users.join(", "));
         let fix = format!("write {name} in those constraints");
@@ -30,7 +28,7 @@ pub(super) fn renamed(view: &Tables) -> impl Iterator<Item = Finding> {
     })
 }
 
-/// This swarm is a copy. That is no fault: its user may have adopted it.
+/// Reports that this swarm is a copy. That is no fault: its user may have adopted it.
 pub(super) fn copy(view: &Tables) -> Option<Finding> {
     let cluster = view.cluster()?;
     let original = cluster.spec.annotations.labels.get(COPY_OF_LABEL)?;
@@ -62,14 +60,15 @@ pub(super) fn brake(view: &Tables, now: Timestamp) -> Option<Finding> {
 /// Networks that will soon have no address for a new task.
 pub(super) fn full_networks(view: &Tables) -> impl Iterator<Item = Finding> {
     view.networks().iter().filter_map(|network| {
-        let v4 = network.subnets.iter().filter(|it| it.subnet.address.is_ipv4());
-        let size: u64 = v4.map(|it| 1 << 32_u8.saturating_sub(it.range.unwrap_or(it.subnet).prefix)).sum();
+        let v4 = network.subnets.iter().filter(|pool| pool.subnet.address.is_ipv4());
+        let size: u64 = v4.map(|pool| 1 << 32_u8.saturating_sub(pool.range.unwrap_or(pool.subnet).prefix)).sum();
         let tasks = view.tasks().by_key(Key::Network(network.id)).filter(|task| !task.status.state.is_terminal());
-        let tasks = tasks.filter(|task| task.networks.iter().any(|it| it.network_id == network.id));
+        let tasks = tasks.filter(|task| task.networks.iter().any(|attachment| attachment.network_id == network.id));
         let vips = view.services().iter().flat_map(|service| &service.endpoint).flat_map(|endpoint| &endpoint.vips);
         let vips = vips.filter(|vip| vip.network_id == network.id && vip.address.address.is_ipv4());
         // The subnet's first and last address, and the gateway.
-        let (used, room) = ((tasks.count() + vips.count()) as u64, size.checked_sub(3)?);
+        let used = (tasks.count() + vips.count()) as u64;
+        let room = size.checked_sub(3)?;
         let found = format!("network {} has {used} of its {room} addresses in use", network.spec.annotations.name);
         let fix = if network.spec.ingress {
             "only tasks without a network of their own take one: attach their services to an overlay network"
@@ -82,7 +81,8 @@ pub(super) fn full_networks(view: &Tables) -> impl Iterator<Item = Finding> {
 
 /// Published ports that shadow host processes.
 pub(super) fn ports(view: &Tables) -> impl Iterator<Item = Finding> {
-    let lines = listener::shadowed(view.services().iter().map(|it| &it.spec), view.nodes().iter().map(AsRef::as_ref));
+    let lines =
+        listener::shadowed(view.services().iter().map(|service| &service.spec), view.nodes().iter().map(AsRef::as_ref));
     let fix = "publish another port, or bind it to other addresses with the label mesh.port.N.bind";
     lines.into_iter().map(move |line| Finding::warning("published ports", line, fix))
 }
@@ -92,7 +92,8 @@ pub(super) fn left_behind(view: &Tables) -> impl Iterator<Item = Finding> {
     let live = view.tasks().iter().filter(|task| task.desired_state <= TaskState::Running && task.notice.is_some());
     let slots: BTreeMap<_, _> = live.map(|task| ((task.service_id, task.slot, task.node_id), task)).collect();
     slots.into_values().filter_map(|task| {
-        let (notice, name) = (task.notice.as_ref()?, &task.service_name);
+        let notice = task.notice.as_ref()?;
+        let name = &task.service_name;
         let fix = format!(
             "compare the volumes with `meshctl volume ls`; keep this one with `meshctl service update --force {name}`, \
              or scale to 0 and take another with `meshctl volume choose {name}.{} --node NODE`",
@@ -107,8 +108,8 @@ pub(super) fn left_behind(view: &Tables) -> impl Iterator<Item = Finding> {
 pub(super) fn held_for_data(view: &Tables) -> impl Iterator<Item = Finding> {
     let live = view.tasks().iter().filter(|task| task.desired_state <= TaskState::Running);
     live.filter_map(|task| {
-        let is_of_data = |it: &Reason| {
-            matches!(it, Reason::WaitsAfterRestore(_) | Reason::WaitsForHome { .. } | Reason::WaitsForData(_))
+        let is_of_data = |reason: &Reason| {
+            matches!(reason, Reason::WaitsAfterRestore(_) | Reason::WaitsForHome { .. } | Reason::WaitsForData(_))
         };
         let error = &task.status.reason().filter(is_of_data)?.to_string();
         let (reason, fix) = error.split_once("; ").unwrap_or((error, "let that node take the task again"));
@@ -120,9 +121,9 @@ pub(super) fn held_for_data(view: &Tables) -> impl Iterator<Item = Finding> {
 pub(super) fn held_by_writer(view: &Tables) -> impl Iterator<Item = Finding> {
     view.tasks().iter().filter(|task| task.desired_state <= TaskState::Running).filter_map(|task| {
         let Some(Reason::WaitsForTask(id)) = task.status.reason() else { return None };
-        let is_other = |it: &&Arc<Task>| (it.service_id, it.slot) != (task.service_id, task.slot);
-        let writer = view.tasks().get(id).filter(is_other).filter(|it| it.desired_state <= TaskState::Running)?;
-        let [slot, other] = [task, writer].map(|it| format!("{}.{}", it.service_name, it.slot));
+        let is_other = |other: &&Arc<Task>| (other.service_id, other.slot) != (task.service_id, task.slot);
+        let writer = view.tasks().get(id).filter(is_other).filter(|other| other.desired_state <= TaskState::Running)?;
+        let [slot, other] = [task, writer].map(|task| format!("{}.{}", task.service_name, task.slot));
         let mut mounts = task.spec.container.shared_writable_mounts().map(|mount| mount.source.as_str());
         let shared = mounts.find(|own| writer.spec.container.shared_writable_mounts().any(|its| its.source == *own));
         let reason = format!(

@@ -22,23 +22,26 @@ pub fn findings(view: &Tables, found: &Survey) -> Vec<Finding> {
     let registry = Registry::new(view);
     let strays = waiting().flat_map(|service| strays(&registry, service, found));
     let splits = view.services().iter().filter_map(|service| {
-        let ((volume, other, node), name) = (registry.split(service)?, &service.spec.annotations.name);
+        let (volume, other, node) = registry.split(service)?;
+        let name = &service.spec.annotations.name;
         let fix = "give each a volume of its own; or, to share one, compare them in `meshctl volume ls`, scale the service with the \
                    wrong copy to 0, and give it the other with `meshctl volume choose`";
         Some(Finding::warning("volumes", format!("{name} has another volume {volume} than {other} on node {node}"), fix))
     });
-    let stuck = registry.open_moves().filter(|it| !it.phase.is_undecided() && !it.error.is_empty()).map(|it| {
-        let found = format!("the move of volume {} has yet to tidy up: {}", it.volumes.join(", "), it.error);
+    let stuck = registry.open_moves().filter(|open| !open.phase.is_undecided() && !open.error.is_empty()).map(|open| {
+        let found = format!("the move of volume {} has yet to tidy up: {}", open.volumes.join(", "), open.error);
         Finding::warning("volumes", found, "bring its nodes back, or remove one that is lost with `docker node rm`")
     });
-    let is_in_doubt = waiting().any(|it| registry.is_held(it))
-        || view.tasks().iter().any(|it| it.restored_at.is_some() && it.keeps_data());
+    let is_in_doubt = waiting().any(|service| registry.is_held(service))
+        || view.tasks().iter().any(|task| task.restored_at.is_some() && task.keeps_data());
     let absence = absent_hosts(view).filter(|_| is_in_doubt).map(|hosts| {
         let found = format!("{hosts} did not join after the recovery, and may have later data");
         Finding::warning("volumes", found, "let each host that still exists leave and join")
     });
     let late = registry.late_files().map(|(volume, claim)| {
-        let (name, number, node) = (&claim.user.service, claim.user.slot, registry.hostname(volume));
+        let name = &claim.user.service;
+        let number = claim.user.slot;
+        let node = registry.hostname(volume);
         let found = format!("{name}.{number} has left {} on node {node}: {}", volume.source, claim.notice.as_deref().unwrap_or_default());
         let fix = format!(
             "keep the present copy with `meshctl service update --force {name}`, or scale to 0 and return with `meshctl volume choose \

@@ -13,15 +13,15 @@ use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::Tables;
 
-use super::super::listeners::Entrance;
-use super::super::party::Party;
-use super::super::service_findings::{listed, nodes_of};
-use super::super::wrong_addresses;
 use super::bans;
 use super::way::{Way, is_at, parse_address, rule, shut_in};
+use crate::listeners::Entrance;
+use crate::party::Party;
+use crate::service_findings::{listed, nodes_of};
+use crate::wrong_addresses;
 
 impl Way {
-    /// To a port at the address of a node or at a floating one, or else to a VIP or a task.
+    /// The way to a port at the address of a node or at a floating one, or else to a VIP or a task.
     pub(super) fn to_address(
         view: &Tables,
         inspections: &Inspections,
@@ -32,8 +32,9 @@ impl Way {
         if address.is_loopback() {
             return Self::to_itself(view, inspections, source, address, port);
         }
-        let is_floating =
-            view.cluster().is_some_and(|it| it.floating_addresses.iter().any(|it| it.address.address == address));
+        let is_floating = view.cluster().is_some_and(|cluster| {
+            cluster.floating_addresses.iter().any(|floating| floating.address.address == address)
+        });
         let nodes = view.nodes().iter().filter(|node| !is_floating && is_node_at(node, address));
         let node = nodes.min_by_key(|node| node.status.state == NodeState::Down);
         if let Some(node) = node.filter(|node| node.status.state == NodeState::Down) {
@@ -43,22 +44,23 @@ impl Way {
         let is_there = |party: &Party| {
             let mut running = party.tasks.iter().filter(|task| task.status.state == TaskState::Running);
             running.any(|task| {
-                let mut ports = task.endpoint.iter().flat_map(|it| &it.ports).chain(&task.status.ports);
-                node.is_none_or(|node| task.node_id == Some(node.id)) && ports.any(|it| is_at(it, port))
+                let mut ports = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports).chain(&task.status.ports);
+                node.is_none_or(|node| task.node_id == Some(node.id)) && ports.any(|published| is_at(published, port))
             })
         };
-        let is_on_link = source.iter().flat_map(|it| &it.networks).any(|it| has_address(it, address));
+        let is_on_link = source.iter().flat_map(|party| &party.networks).any(|network| has_address(network, address));
         if is_on_link || !is_floating && node.is_none() {
             return Self::to_overlay(view, source, address, port);
         }
-        let publishers = Party::all(view).filter(|it| it.published().iter().any(|it| is_at(it, port)));
-        let Some(destination) = publishers.min_by_key(|it| (!is_there(it), it.running == 0)) else {
+        let publishers =
+            Party::all(view).filter(|party| party.published().iter().any(|published| is_at(published, port)));
+        let Some(destination) = publishers.min_by_key(|party| (!is_there(party), party.running == 0)) else {
             return Self::to_host(view, inspections, source, (node, address), port);
         };
-        let mut ports = destination.published().into_iter().filter(|it| is_at(it, port));
-        let is_served = ports.any(|it| {
-            (it.publish_mode == PublishMode::Ingress || is_there(&destination))
-                && it.host_ip.is_none_or(|ip| ip.is_unspecified() || ip == address)
+        let mut ports = destination.published().into_iter().filter(|published| is_at(published, port));
+        let is_served = ports.any(|published| {
+            (published.publish_mode == PublishMode::Ingress || is_there(&destination))
+                && published.host_ip.is_none_or(|ip| ip.is_unspecified() || ip == address)
         });
         let mut way = Self::new(source, destination, port).by_port(view, Some(address));
         if !is_served && way.destination.running != 0 {
@@ -68,7 +70,7 @@ impl Way {
         Ok(way)
     }
 
-    /// To a loopback address.
+    /// The way to a loopback address.
     fn to_itself(
         view: &Tables,
         inspections: &Inspections,
@@ -94,7 +96,7 @@ impl Way {
         Ok(Self { steps, entrance, ..Self::new(source, destination, port) })
     }
 
-    /// To a port that nobody publishes, at the address of a node or at a floating one.
+    /// The way to a port that nobody publishes, at the address of a node or at a floating one.
     fn to_host(
         view: &Tables,
         inspections: &Inspections,
@@ -117,22 +119,23 @@ impl Way {
             let entrance = Some(Entrance::At(address, protocol, number));
             return Ok(Self { entrance, ..Self::new(source, destination, port).by_host(view) });
         }
-        let mut listeners = node.iter().flat_map(|it| &it.description).flat_map(|it| &it.listeners);
-        if let Some(it) = listeners.find(|it| (it.protocol, it.port) == (protocol, number)) {
+        let mut listeners =
+            node.iter().flat_map(|node| &node.description).flat_map(|description| &description.listeners);
+        if let Some(listener) = listeners.find(|listener| (listener.protocol, listener.port) == (protocol, number)) {
             return Err(Finding::warning(
                 "port",
-                format!("not checked: {} listens there in the host's network", it.program),
+                format!("not checked: {} listens there in the host's network", listener.program),
                 "",
             ));
         }
         let mut found = format!("no service or container publishes {number}/{}", protocol.as_str());
-        let has_number = |party: &Party| party.published().iter().any(|it| it.published_port == number);
+        let has_number = |party: &Party| party.published().iter().any(|published| published.published_port == number);
         if let Some(other) = Party::all(view).find(has_number) {
             found += &format!("; {} has that port for another protocol", other.name());
         }
         let is_elsewhere =
-            |party: &Party| party.is_in_host() && party.serving().all(|task| task.node_id != node.map(|it| it.id));
-        let elsewhere = listed(Party::all(view).filter(is_elsewhere).map(|it| it.name().to_owned()));
+            |party: &Party| party.is_in_host() && party.serving().all(|task| task.node_id != node.map(|node| node.id));
+        let elsewhere = listed(Party::all(view).filter(is_elsewhere).map(|party| party.name().to_owned()));
         let mut fix = "see `meshctl service ls`".to_owned();
         if !elsewhere.is_empty() {
             fix += &format!("; in the host's network, and only at the nodes where they run: {elsewhere}");
@@ -145,15 +148,17 @@ impl Way {
         })
     }
 
-    /// To a VIP or to the address of a task.
+    /// The way to a VIP or to the address of a task.
     fn to_overlay(
         view: &Tables,
         source: Option<Party>,
         address: IpAddr,
         port: Option<(Protocol, u16)>,
     ) -> Result<Self, Finding> {
-        let is_joined = |network: &Network| source.iter().flat_map(|it| &it.networks).any(|it| it.id == network.id);
-        let owners = Party::all(view).filter_map(|it| Some((view.networks().get(it.network_of(address)?)?, it)));
+        let is_joined =
+            |network: &Network| source.iter().flat_map(|party| &party.networks).any(|joined| joined.id == network.id);
+        let owners =
+            Party::all(view).filter_map(|party| Some((view.networks().get(party.network_of(address)?)?, party)));
         let Some((network, destination)) = owners.min_by_key(|(network, _)| !is_joined(network)) else {
             return Err(vacant(view, source.as_ref(), address));
         };
@@ -173,8 +178,8 @@ impl Way {
 /// The nodes with this name or address. A task in the host's network has the loopback address of its node.
 pub(super) fn nodes_called(view: &Tables, source: Option<&Party>, to: &str) -> Vec<Arc<Node>> {
     let address = parse_address(to);
-    if address.is_some_and(|it| it.is_loopback()) {
-        return nodes_of(view, source.filter(|it| it.is_in_host()).into_iter().flat_map(Party::serving).take(1));
+    if address.is_some_and(|address| address.is_loopback()) {
+        return nodes_of(view, source.filter(|party| party.is_in_host()).into_iter().flat_map(Party::serving).take(1));
     }
     let is_called = |node: &&Arc<Node>| address.map_or_else(|| node.name() == to, |address| is_node_at(node, address));
     view.nodes().iter().filter(is_called).cloned().collect()
@@ -183,20 +188,21 @@ pub(super) fn nodes_called(view: &Tables, source: Option<&Party>, to: &str) -> V
 /// The party in the host's network that has a port on a node, with only its tasks there.
 fn in_host(view: &Tables, inspections: &Inspections, node: NodeId, port: (Protocol, u16)) -> Option<Party> {
     let listens = |task: &Arc<Task>| {
-        let mut sockets = inspections.get(&task.id).into_iter().flat_map(|it| it.listeners.iter().flatten());
+        let mut sockets =
+            inspections.get(&task.id).into_iter().flat_map(|inspection| inspection.listeners.iter().flatten());
         task.node_id == Some(node) && sockets.any(|(protocol, at)| (*protocol, at.port()) == port)
     };
-    let mut party = Party::all(view).find(|it| it.is_in_host() && it.serving().any(listens))?;
+    let mut party = Party::all(view).find(|party| party.is_in_host() && party.serving().any(listens))?;
     party.tasks.retain(|task| task.node_id == Some(node));
     Some(party)
 }
 
 /// What becomes of a call to an address that no task, service or node has.
 fn vacant(view: &Tables, source: Option<&Party>, address: IpAddr) -> Finding {
-    let own = source.iter().flat_map(|it| &it.networks).find(|it| has_address(it, address));
+    let own = source.iter().flat_map(|party| &party.networks).find(|network| has_address(network, address));
     if let Some(network) = own {
         let name = &network.spec.annotations.name;
-        let is_of_node = view.nodes().iter().any(|it| is_node_at(it, address));
+        let is_of_node = view.nodes().iter().any(|node| is_node_at(node, address));
         let fix = if is_of_node {
             "that network hides a node's address: give it another subnet".to_owned()
         } else {
@@ -215,9 +221,9 @@ fn vacant(view: &Tables, source: Option<&Party>, address: IpAddr) -> Finding {
 }
 
 fn is_node_at(node: &Node, address: IpAddr) -> bool {
-    node.vteps.iter().chain(&node.addresses).any(|it| *it == address)
+    node.vteps.iter().chain(&node.addresses).any(|own| *own == address)
 }
 
 fn has_address(network: &Network, address: IpAddr) -> bool {
-    network.subnets.iter().any(|it| it.subnet.contains(address))
+    network.subnets.iter().any(|pool| pool.subnet.contains(address))
 }

@@ -10,13 +10,14 @@ use mesh_model::firewall::{Action, EGRESS_LABELS, subnets};
 use mesh_model::service::{Port, port_label};
 use mesh_store::Tables;
 
-use super::super::party::Party;
 use super::hosts_of;
+use crate::party::Party;
 use crate::types::Flow;
 
 /// The ban of a client of published ports. Without an address, only a ban of all clients counts.
 pub(super) fn of_client(view: &Tables, client: Option<IpAddr>) -> Option<Finding> {
-    let (rules, all) = (&view.cluster()?.firewall, Cidr::new(Ipv4Addr::UNSPECIFIED.into(), 0)?);
+    let rules = &view.cluster()?.firewall;
+    let all = Cidr::new(Ipv4Addr::UNSPECIFIED.into(), 0)?;
     let Some(client) = client else {
         let finding = Finding::warning(
             "rule",
@@ -41,7 +42,7 @@ pub(super) fn at_port(destination: &Party, number: u16, client: Option<IpAddr>) 
     let all = Cidr { address: client, prefix: 0 };
     let lists =
         [(allow, Action::Admit), (deny, Action::Ban)].into_iter().filter_map(|(label, action)| Some((label?, action)));
-    let listed = lists.flat_map(|(label, action)| subnets(label.1).map(move |subnet| (subnet, action, label)));
+    let listed = lists.flat_map(|(label @ (_, list), action)| subnets(list).map(move |subnet| (subnet, action, label)));
     let denial = ban(allow.map(|label| (all, Action::Ban, label)).into_iter().chain(listed), client);
     let denial = denial.map(|(_, (key, value))| {
         Finding::broken("port", format!("{key}={value} keeps {client} out"), "change that label")
@@ -62,7 +63,7 @@ pub(super) fn of_interface(
         || destination.service.spec.annotations.labels.contains_key(&port_label(port.published_port, "bind"));
     let is_on_it = address.is_some_and(|address| view.nodes().iter().any(|node| node.vteps.contains(&address)));
     (at == PublishedAt::DataPath && !is_bound && !is_on_it).then(|| {
-        let address = address.map_or_else(|| "the called address".to_owned(), |it| it.to_string());
+        let address = address.map_or_else(|| "the called address".to_owned(), |address| address.to_string());
         let found = format!(
             "the swarm publishes ports only on the data path interface, and refuses the call unless {address} is on it"
         );
@@ -78,12 +79,14 @@ pub(super) fn of_interface(
 /// The recent flows of tasks to a port whose ACL keeps their node out. The drops are counted for a client from outside, at the target port.
 pub(crate) fn of_tasks<'a>(view: &Tables, flows: &'a [Flow]) -> impl Iterator<Item = (&'a Flow, Finding)> {
     let key = |flow: &'a Flow| (&flow.destination, &flow.protocol);
-    let dropping = BTreeSet::from_iter(flows.iter().filter(|it| it.drops.contains_key("NotAdmitted")).map(key));
+    let dropping = BTreeSet::from_iter(flows.iter().filter(|flow| flow.drops.contains_key("NotAdmitted")).map(key));
     flows.iter().filter(move |flow| dropping.contains(&key(flow))).filter_map(|flow| {
-        let (from, to) = (Party::find(view, &flow.source).ok()?, Party::find(view, &flow.destination).ok()?);
+        let from = Party::find(view, &flow.source).ok()?;
+        let to = Party::find(view, &flow.destination).ok()?;
         let is_at_port = to.is_only_published(flow.port) || from.shared_networks(&to).next().is_none();
         let nodes = Some(hosts_of(view, from.tasks.iter())).filter(|_| is_at_port)?;
-        let denial = |address| at_port(&to, flow.port, Some(address)).into_iter().find(|it| it.level == Level::Broken);
+        let denial =
+            |address| at_port(&to, flow.port, Some(address)).into_iter().find(|finding| finding.level == Level::Broken);
         let addresses = nodes.iter().flat_map(|node| node.vteps.iter().chain(&node.addresses));
         let denials = Vec::from_iter(addresses.copied().map(denial));
         // The node's routes choose the address.
@@ -111,9 +114,10 @@ pub(super) fn of_node(view: &Tables, source: &Party, address: Option<IpAddr>) ->
 
 /// The ban of a destination outside the source's networks.
 pub(super) fn of_destination(view: &Tables, source: Option<&Party>, address: IpAddr) -> Option<Finding> {
-    let source = source.filter(|it| !it.is_in_host())?;
-    let (name, labels) = (source.name(), &source.service.spec.annotations.labels);
-    let of_swarm = view.cluster().into_iter().flat_map(|it| &it.egress_firewall);
+    let source = source.filter(|party| !party.is_in_host())?;
+    let name = source.name();
+    let labels = &source.service.spec.annotations.labels;
+    let of_swarm = view.cluster().into_iter().flat_map(|cluster| &cluster.egress_firewall);
     let of_service = EGRESS_LABELS.into_iter().zip([Action::Ban, Action::Admit]).flat_map(|(label, action)| {
         labels.get(label).into_iter().flat_map(|list| subnets(list)).map(move |subnet| (subnet, action, label))
     });
@@ -127,6 +131,7 @@ pub(super) fn of_destination(view: &Tables, source: Option<&Party>, address: IpA
 /// The rule with the longest prefix, and of equal ones the last, if it is a ban.
 fn ban<T>(rules: impl Iterator<Item = (Cidr, Action, T)>, address: IpAddr) -> Option<(Cidr, T)> {
     let rules = rules.map(|(subnet, action, owner)| (subnet.canonical(), action, owner));
-    let (subnet, action, owner) = rules.filter(|it| it.0.contains(address)).max_by_key(|it| it.0.prefix)?;
+    let (subnet, action, owner) =
+        rules.filter(|(subnet, ..)| subnet.contains(address)).max_by_key(|(subnet, ..)| subnet.prefix)?;
     (action == Action::Ban).then_some((subnet, owner))
 }

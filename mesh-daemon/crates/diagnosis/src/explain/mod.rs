@@ -127,13 +127,13 @@ fn hosts_of<'a>(view: &Tables, tasks: impl Iterator<Item = &'a Arc<Task>>) -> Ve
     nodes
 }
 
-/// None for a client outside the swarm, which an address of no task stands for too.
+/// The caller that `from` names. None stands for a client outside the swarm, and for an address of no task.
 fn source(view: &Tables, from: &str) -> Result<Option<Party>, Error> {
     if let Ok(address) = from.parse() {
         return Ok(Party::all(view).find(|party| party.network_of(address).is_some()));
     }
     Party::find(view, from).map(Some).or_else(|error| {
-        let names = view.services().iter().map(|it| it.spec.annotations.name.clone());
+        let names = view.services().iter().map(|service| service.spec.annotations.name.clone());
         match listed(names.filter(|name| name.ends_with(&format!("_{from}")))) {
             _ if from == OUTSIDE => Ok(None),
             names if names.is_empty() => Err(error),
@@ -144,24 +144,25 @@ fn source(view: &Tables, from: &str) -> Result<Option<Party>, Error> {
 
 /// What the source has lately made of a name of no service: it has failed to resolve it, or it reaches a host outside at that port.
 fn level_of_unknown(flows: &types::Flows, source: &str, name: &str, port: Option<(Protocol, u16)>) -> Option<Level> {
-    let has_failed = |it: &types::Lookup| {
-        it.source == source && it.name.eq_ignore_ascii_case(name) && it.seconds_ago <= RECENT_SECONDS
+    let has_failed = |lookup: &types::Lookup| {
+        lookup.source == source && lookup.name.eq_ignore_ascii_case(name) && lookup.seconds_ago <= RECENT_SECONDS
     };
     if flows.failed_lookups.iter().any(has_failed) {
         return Some(Level::Broken);
     }
-    let gets_out = |it: &types::Flow| {
-        it.source == source
-            && it.destination == OUTSIDE_NAME
-            && it.connections != 0
-            && port.is_none_or(|(_, port)| port == it.port)
+    let gets_out = |flow: &types::Flow| {
+        flow.source == source
+            && flow.destination == OUTSIDE_NAME
+            && flow.connections != 0
+            && port.is_none_or(|(_, port)| port == flow.port)
     };
     flows.flows.iter().any(gets_out).then_some(Level::Warning)
 }
 
 fn parse_port(text: &str) -> Result<(Protocol, u16), Error> {
     let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    let protocol = [Protocol::Tcp, Protocol::Udp].into_iter().find(|it| it.as_str().eq_ignore_ascii_case(protocol));
+    let protocol =
+        [Protocol::Tcp, Protocol::Udp].into_iter().find(|known| known.as_str().eq_ignore_ascii_case(protocol));
     let port = protocol.zip(number.parse().ok().filter(|number| *number != 0));
     port.ok_or_else(|| Error::bad(format!("invalid port {text:?}: expected one like 5432 or 53/udp")))
 }
@@ -212,7 +213,8 @@ fn steps(view: &Tables, way: &Way, inspections: &Inspections, flows: &types::Flo
 
 /// The other steps follow the oldest task that serves, which an unfinished update has left with its former networks.
 fn outdated(party: &Party) -> Option<Finding> {
-    let (name, wanted) = (party.name(), party.service.spec.networks());
+    let name = party.name();
+    let wanted = party.service.spec.networks();
     let found = if party.serving().any(|task| task.spec.networks != party.spec.networks) {
         format!("the tasks of {name} are in different networks, and only the oldest is checked")
     } else {
@@ -246,14 +248,15 @@ fn backend(examined: &Examined<'_>, destination: &Party) -> Vec<Finding> {
     // `doctor` only warns of a service that is meant to have no task.
     let is_absent = status.running_tasks == 0 && !examined.service.is_asleep();
     // An update that hangs leaves the old tasks to serve, and a crash loop those of other slots.
-    let is_served = examined.stall().as_ref() == Some(&tasks) || examined.serving().any(|it| examined.is_steady(it));
+    let is_served =
+        examined.stall().as_ref() == Some(&tasks) || examined.serving().any(|task| examined.is_steady(task));
     let most = if is_served { Level::Warning } else { Level::Broken };
     let tasks = Finding { level: if is_absent { Level::Broken } else { tasks.level.min(most) }, ..tasks };
     // The tasks that run still serve.
     let others = [examined.update(), examined.images()]
         .into_iter()
         .flatten()
-        .map(|it| Finding { level: it.level.min(Level::Warning), ..it });
+        .map(|finding| Finding { level: finding.level.min(Level::Warning), ..finding });
     [tasks].into_iter().chain(others).map(|finding| Finding { check: "backend".to_owned(), ..finding }).collect()
 }
 
