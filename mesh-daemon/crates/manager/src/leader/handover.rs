@@ -20,8 +20,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The other voters that responded recently, sorted by match index.
 fn answering(raft: &Raft) -> Vec<RaftId> {
-    let (voters, mut others) = (raft.status().voters, Vec::from_iter(raft.followers()));
-    others.retain(|(id, it)| voters.contains_key(id) && it.silent.is_some_and(|silent| silent < QUORUM_TIMEOUT));
+    let voters = raft.status().voters;
+    let mut others = Vec::from_iter(raft.followers());
+    others.retain(|(id, follower)| {
+        voters.contains_key(id) && follower.silent.is_some_and(|silent| silent < QUORUM_TIMEOUT)
+    });
     others.sort_by_key(|(_, follower)| follower.matched);
     others.into_iter().map(|(id, _)| id).collect()
 }
@@ -31,7 +34,8 @@ pub(super) async fn lead(raft: &Raft, dispatcher: &Dispatcher, leads: &watch::Se
     let mut reached = Instant::now();
     loop {
         sleep(POLL_INTERVAL).await;
-        let (others, quorum) = (answering(raft), raft.status().voters.len() / 2 + 1);
+        let others = answering(raft);
+        let quorum = raft.status().voters.len() / 2 + 1;
         let now = (others.len() + 1 >= quorum).then_some(term);
         if leads.send_if_modified(|before| std::mem::replace(before, now) != now) && now.is_none() {
             tracing::warn!("leader lost its quorum; closing sessions so that nodes find the new leader");

@@ -66,7 +66,8 @@ pub fn renewed_keys(keys: &[SharedKey], now: Timestamp) -> Option<Vec<SharedKey>
         let newest = keys.iter().max_by_key(|key| key.generation);
         let is_fresh = |key: &SharedKey| now.duration_since(key.created_at).unsigned_abs() < KEY_ROTATION_INTERVAL;
         if !newest.is_some_and(is_fresh) {
-            let (generation, secret) = (newest.map_or(1, |key| key.generation + 1), rand::random::<[u8; 32]>());
+            let generation = newest.map_or(1, |key| key.generation + 1);
+            let secret = rand::random::<[u8; 32]>();
             let key = Payload(secret.to_vec());
             keys.push(SharedKey { subsystem: subsystem.to_owned(), generation, key, created_at: now });
             is_new = true;

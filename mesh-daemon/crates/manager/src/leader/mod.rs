@@ -45,7 +45,7 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 pub struct Leader {
     /// The Raft instance, which says when this manager leads.
     pub raft: Raft,
-    /// Its store.
+    /// The manager's store.
     pub store: Store,
     /// The sessions of the nodes.
     pub dispatcher: Dispatcher,
@@ -67,7 +67,8 @@ impl Leader {
     /// Starts and stops the duties as leadership changes. Runs until Raft stops.
     pub async fn run(self) {
         let mut status = self.raft.watch();
-        let (mut term, mut running) = (None, JoinSet::new());
+        let mut term = None;
+        let mut running = JoinSet::new();
         let leader = Arc::new(self);
         while let Some(now) = status.next().await {
             if now.leads() == term {
@@ -123,7 +124,8 @@ impl Leader {
             adoption.await?;
             let ids = Box::new(|| TaskId::random(&mut rand::rng()));
             let ask = |question| {
-                let (nodes, view) = (self.nodes.clone(), self.store.view());
+                let nodes = self.nodes.clone();
+                let view = self.store.view();
                 async move { nodes.survey(&view, &question).await }
             };
             crate::lead(&self.store, term.number, &self.clock, ids, ask).await

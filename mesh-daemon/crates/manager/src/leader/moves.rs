@@ -49,7 +49,9 @@ struct Link {
 }
 
 /// The duty to take one move to its end.
-struct Moving(VolumeMoveId);
+struct Moving {
+    id: VolumeMoveId,
+}
 
 /// One pass over a move.
 struct Driver<'a> {
@@ -63,7 +65,7 @@ pub(super) async fn lead(term: &Term) -> Result<(), Error> {
     term.run_each(
         &[Kind::VolumeMove],
         |view| view.volume_moves().iter().filter(is_open).map(|open| open.id).collect(),
-        Moving,
+        |id| Moving { id },
     )
     .await
 }
@@ -73,8 +75,8 @@ impl Duty for Moving {
     const WAKE: Wake = Wake { at_change: |kind| kind == Kind::VolumeMove, ..Wake::EACH_MINUTE };
 
     async fn pass(&mut self, term: &Term) -> Result<Next, Error> {
-        let driver = Driver { term, id: self.0 };
-        let Some(stored) = term.store.view().volume_moves().get(self.0).cloned() else { return Ok(Next::Done) };
+        let driver = Driver { term, id: self.id };
+        let Some(stored) = term.store.view().volume_moves().get(self.id).cloned() else { return Ok(Next::Done) };
         match stored.phase {
             MovePhase::Done | MovePhase::Failed => return Ok(Next::Done),
             // These phases are the controller's.
@@ -95,9 +97,9 @@ impl Driver<'_> {
     async fn until(&self, is_wanted: impl Fn(&VolumeMove) -> bool) -> Option<Arc<VolumeMove>> {
         let (_, mut watch) = self.term.store.watch();
         loop {
-            let it = self.term.store.view().volume_moves().get(self.id).cloned();
-            if it.as_deref().is_none_or(&is_wanted) {
-                return it;
+            let current = self.term.store.view().volume_moves().get(self.id).cloned();
+            if current.as_deref().is_none_or(&is_wanted) {
+                return current;
             }
             if let WatchEvent::Resync = watch.next().await? {
                 (_, watch) = self.term.store.watch();
@@ -108,43 +110,47 @@ impl Driver<'_> {
     /// Changes the move, unless it has got beyond a phase.
     async fn write(&self, last: MovePhase, change: impl Fn(&mut VolumeMove)) -> Result<VolumeMove, Error> {
         let write = self.term.write(|tx| {
-            let mut it = VolumeMove::clone(&*tx.find::<VolumeMove>(self.id)?);
-            if it.phase <= last {
-                change(&mut it);
-                tx.update(it.clone())?;
+            let mut stored = VolumeMove::clone(&*tx.find::<VolumeMove>(self.id)?);
+            if stored.phase <= last {
+                change(&mut stored);
+                tx.update(stored.clone())?;
             }
-            Ok(it)
+            Ok(stored)
         });
         write.await
     }
 
-    /// One connection between the nodes. The tasks run while it is made, whatever an earlier one has reached.
+    /// Copies over one connection between the nodes. The tasks run while it is made, whatever an earlier one has reached.
     async fn attempt(&self) -> Result<(), Error> {
-        self.write(MovePhase::Syncing, |it| it.phase = MovePhase::Copying).await?;
-        let is_ready =
-            |id: NodeId| self.term.store.view().nodes().get(id).is_some_and(|it| it.status.state == NodeState::Ready);
-        self.until(|it| is_ready(it.from) && it.to.is_some_and(is_ready)).await;
-        let it = self.write(MovePhase::Copying, |it| it.attempt += 1).await?;
-        match self.copy(&it).await {
-            Ok(()) => self.write(MovePhase::Syncing, |it| it.phase = MovePhase::Installing).await.map(drop),
-            Err(Failure::Broken(why)) if it.attempt < MAX_ATTEMPTS => {
-                self.write(MovePhase::Syncing, |it| (it.phase, it.error) = (MovePhase::Copying, why.clone())).await?;
-                sleep(it.attempt * RETRY_DELAY).await;
+        self.write(MovePhase::Syncing, |stored| stored.phase = MovePhase::Copying).await?;
+        let is_ready = |id: NodeId| {
+            self.term.store.view().nodes().get(id).is_some_and(|node| node.status.state == NodeState::Ready)
+        };
+        self.until(|stored| is_ready(stored.from) && stored.to.is_some_and(is_ready)).await;
+        let volume_move = self.write(MovePhase::Copying, |stored| stored.attempt += 1).await?;
+        match self.copy(&volume_move).await {
+            Ok(()) => self.write(MovePhase::Syncing, |stored| stored.phase = MovePhase::Installing).await.map(drop),
+            Err(Failure::Broken(why)) if volume_move.attempt < MAX_ATTEMPTS => {
+                self.write(MovePhase::Syncing, |stored| {
+                    (stored.phase, stored.error) = (MovePhase::Copying, why.clone())
+                })
+                .await?;
+                sleep(volume_move.attempt * RETRY_DELAY).await;
                 Ok(())
             }
             Err(Failure::Broken(why) | Failure::Refused(why)) => {
-                self.write(MovePhase::Syncing, |it| it.fail(why.clone())).await.map(drop)
+                self.write(MovePhase::Syncing, |stored| stored.fail(why.clone())).await.map(drop)
             }
         }
     }
 
-    async fn copy(&self, it: &VolumeMove) -> Result<(), Failure> {
-        let mut source = self.open(it, Some(it.from), MoveStep::Send).await?;
+    async fn copy(&self, volume_move: &VolumeMove) -> Result<(), Failure> {
+        let mut source = self.open(volume_move, Some(volume_move.from), MoveStep::Send).await?;
         let Signal::Offered(offers) = source.signal().await? else { return Err(source.out_of_turn()) };
-        let (inodes, total_bytes) =
-            (Vec::from_iter(offers.iter().map(|it| it.inode)), offers.iter().map(|it| it.size.bytes).sum());
-        let tasks = Registry::new(&self.term.store.view()).specs(it);
-        let mut target = self.open(it, it.to, MoveStep::Receive(offers, tasks)).await?;
+        let inodes = Vec::from_iter(offers.iter().map(|offer| offer.inode));
+        let total_bytes = offers.iter().map(|offer| offer.size.bytes).sum();
+        let tasks = Registry::new(&self.term.store.view()).specs(volume_move);
+        let mut target = self.open(volume_move, volume_move.to, MoveStep::Receive(offers, tasks)).await?;
         loop {
             let message = target.next().await?;
             let is_last = Signal::decode(&message).is_some();
@@ -153,7 +159,8 @@ impl Driver<'_> {
                 break;
             }
         }
-        let (mut progress, mut before) = (MoveProgress { total_bytes, ..MoveProgress::default() }, u64::MAX);
+        let mut progress = MoveProgress { total_bytes, ..MoveProgress::default() };
+        let mut before = u64::MAX;
         while progress.pass < MAX_PASSES {
             let begun = Instant::now();
             let sent = self.pass(&mut source, &mut target, &mut progress, false).await?;
@@ -162,11 +169,12 @@ impl Driver<'_> {
             }
             before = sent;
         }
-        let copied =
-            |it: &mut VolumeMove| (it.phase, it.inodes, it.error) = (MovePhase::Copied, inodes.clone(), String::new());
+        let copied = |stored: &mut VolumeMove| {
+            (stored.phase, stored.inodes, stored.error) = (MovePhase::Copied, inodes.clone(), String::new())
+        };
         self.write(MovePhase::Copying, copied).await.map_err(|error| Failure::Broken(chain(&error)))?;
         tokio::select! {
-            _ = self.until(|it| it.phase == MovePhase::Syncing) => {}
+            _ = self.until(|stored| stored.phase == MovePhase::Syncing) => {}
             failure = source.silence() => return Err(failure),
             failure = target.silence() => return Err(failure),
         }
@@ -184,7 +192,9 @@ impl Driver<'_> {
         *progress =
             MoveProgress { pass: progress.pass + 1, total_bytes: progress.total_bytes, ..MoveProgress::default() };
         source.send(Signal::Pass { is_last }.encode()).await?;
-        let (begun, mut told_at, mut sent) = (Instant::now(), Instant::now(), 0);
+        let begun = Instant::now();
+        let mut told_at = Instant::now();
+        let mut sent = 0;
         let patience = if is_last { SILENCE_TIMEOUT } else { Duration::MAX };
         let silent = |_| Failure::Refused(format!("a node has made no progress for {SILENCE_TIMEOUT:?}"));
         loop {
@@ -197,9 +207,10 @@ impl Driver<'_> {
                 Some(Signal::Progress(done)) => {
                     let rate = u128::from(done) * 1000 / begun.elapsed().as_millis().max(1);
                     (progress.done_bytes, progress.bytes_per_second) = (done, rate.try_into().unwrap_or(u64::MAX));
-                    let (progress, _) = (*progress, told_at = Instant::now());
-                    // The next one makes up for a failure.
-                    let _told = self.write(MovePhase::Syncing, |it| it.progress = progress).await;
+                    let progress = *progress;
+                    told_at = Instant::now();
+                    // The next report of progress makes up for a failure.
+                    let _told = self.write(MovePhase::Syncing, |stored| stored.progress = progress).await;
                 }
                 signal => {
                     sent += message.len() as u64;
@@ -212,65 +223,77 @@ impl Driver<'_> {
         }
     }
 
-    async fn install(&self, it: &VolumeMove) -> Result<(), Error> {
+    async fn install(&self, volume_move: &VolumeMove) -> Result<(), Error> {
         let end = Instant::now() + INSTALL_TIMEOUT;
         let late = Failure::Refused(format!("the target has not answered within {INSTALL_TIMEOUT:?}"));
         let installed = tokio::time::timeout_at(end, async {
             loop {
-                match self.call(it, it.to, MoveStep::Install).await {
+                match self.call(volume_move, volume_move.to, MoveStep::Install).await {
                     Err(Failure::Broken(_)) => sleep(RETRY_DELAY / 5).await,
                     installed => return installed,
                 }
             }
         });
         let installed = installed.await.unwrap_or(Err(late));
-        let change = |it: &mut VolumeMove| match &installed {
-            Ok(()) => it.phase = MovePhase::Installed,
-            Err(Failure::Broken(why) | Failure::Refused(why)) => it.fail(why.clone()),
+        let change = |stored: &mut VolumeMove| match &installed {
+            Ok(()) => stored.phase = MovePhase::Installed,
+            Err(Failure::Broken(why) | Failure::Refused(why)) => stored.fail(why.clone()),
         };
         self.write(MovePhase::Installing, change).await.map(drop)
     }
 
     /// Repeated for as long as a node is away. A node that was removed, or on which a slot has the volume again, is left as it is.
-    async fn tidy(&self, it: &VolumeMove) -> Result<(), Error> {
-        let is_moved = it.phase == MovePhase::Retiring;
+    async fn tidy(&self, volume_move: &VolumeMove) -> Result<(), Error> {
+        let is_moved = volume_move.phase == MovePhase::Retiring;
         let steps = if is_moved {
-            vec![(it.to, MoveStep::Keep), (Some(it.from), MoveStep::Retire(it.inodes.clone()))]
+            vec![
+                (volume_move.to, MoveStep::Keep),
+                (Some(volume_move.from), MoveStep::Retire(volume_move.inodes.clone())),
+            ]
         } else {
-            vec![(it.to, MoveStep::Discard)]
+            vec![(volume_move.to, MoveStep::Discard)]
         };
         for (node, step) in steps {
             let is_due = node.is_some_and(|node| {
                 let registry = Registry::new(&self.term.store.view());
-                let is_claimed = !registry.slots(&VolumeMove { from: node, ..it.clone() }).is_empty();
+                let is_claimed = !registry.slots(&VolumeMove { from: node, ..volume_move.clone() }).is_empty();
                 registry.nodes().get(node).is_some() && !(is_claimed && matches!(step, MoveStep::Retire(_)))
             });
-            if is_due && let Err(Failure::Broken(why) | Failure::Refused(why)) = self.call(it, node, step).await {
+            if is_due
+                && let Err(Failure::Broken(why) | Failure::Refused(why)) = self.call(volume_move, node, step).await
+            {
                 // The error of a failed move stays its cause.
-                if is_moved && it.error != why {
-                    self.write(it.phase, |it| it.error.clone_from(&why)).await?;
+                if is_moved && volume_move.error != why {
+                    self.write(volume_move.phase, |stored| stored.error.clone_from(&why)).await?;
                 }
                 sleep(TIDY_DELAY).await;
                 return Ok(());
             }
         }
-        let end = |it: &mut VolumeMove| match is_moved {
-            true => (it.phase, it.error) = (MovePhase::Done, String::new()),
-            false => it.phase = MovePhase::Failed,
+        let end = |stored: &mut VolumeMove| match is_moved {
+            true => (stored.phase, stored.error) = (MovePhase::Done, String::new()),
+            false => stored.phase = MovePhase::Failed,
         };
-        self.write(it.phase, end).await.map(drop)
+        self.write(volume_move.phase, end).await.map(drop)
     }
 
-    async fn call(&self, it: &VolumeMove, node: Option<NodeId>, step: MoveStep) -> Result<(), Failure> {
-        self.open(it, node, step).await?.done().await
+    async fn call(&self, volume_move: &VolumeMove, node: Option<NodeId>, step: MoveStep) -> Result<(), Failure> {
+        self.open(volume_move, node, step).await?.done().await
     }
 
-    async fn open(&self, it: &VolumeMove, node: Option<NodeId>, step: MoveStep) -> Result<Link, Failure> {
+    async fn open(&self, volume_move: &VolumeMove, node: Option<NodeId>, step: MoveStep) -> Result<Link, Failure> {
         let node = node.and_then(|id| self.term.store.view().nodes().get(id).cloned());
         let node = node.ok_or_else(|| Failure::Refused("a node was removed".to_owned()))?;
-        let target = it.to.and_then(|id| Some(self.term.store.view().nodes().get(id)?.name().to_owned()));
-        let request = MoveRequest { id: it.id, attempt: it.attempt, volumes: it.volumes.clone(), step, target };
-        let ((down, messages), name) = (queue(), node.name().to_owned());
+        let target = volume_move.to.and_then(|id| Some(self.term.store.view().nodes().get(id)?.name().to_owned()));
+        let request = MoveRequest {
+            id: volume_move.id,
+            attempt: volume_move.attempt,
+            volumes: volume_move.volumes.clone(),
+            step,
+            target,
+        };
+        let (down, messages) = queue();
+        let name = node.name().to_owned();
         match self.term.nodes.move_step(node.id, request, messages).await {
             Ok(up) => Ok(Link { node: name, down, up }),
             Err(error) => Err(Failure::Broken(format!("node {name}: {}", error.text))),

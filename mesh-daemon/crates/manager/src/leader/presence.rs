@@ -29,7 +29,8 @@ pub(super) async fn watch(
     store: &Store,
     presence: &watch::Sender<Presence>,
 ) {
-    let (began, mut held) = (Instant::now(), BTreeSet::new());
+    let began = Instant::now();
+    let mut held = BTreeSet::new();
     loop {
         let mut now = gossip::Members::clone(&members.borrow_and_update());
         // After a power cut, the others may still be booting.

@@ -101,7 +101,8 @@ impl Duty for Roles<'_> {
     const WAKE: Wake = Wake { at_change: |_| true, after: POLL_INTERVAL };
 
     async fn pass(&mut self, term: &Term) -> Result<Next, mesh_control::Error> {
-        let (view, status) = (term.store.view(), self.raft.status());
+        let view = term.store.view();
+        let status = self.raft.status();
         let following = follow(&view, &status, &self.raft.followers(), &mut self.silent, Instant::now());
         // A step that fails holds up no other.
         for step in plan(&view, &status, &following) {

@@ -16,7 +16,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 /// A term in which this manager leads.
 pub struct Term {
-    /// Its number in Raft.
+    /// The term's number in Raft.
     pub number: u64,
     /// The store. A duty writes to it only by [`Term::write`].
     pub store: Store,
@@ -30,7 +30,7 @@ pub struct Term {
 
 /// Work of the leader. What a duty must remember is in the store, because the next pass may be another leader's.
 pub(super) trait Duty {
-    /// What it does, for the log.
+    /// What the duty does, for the log.
     const NAME: &str;
     /// What ends its wait.
     const WAKE: Wake;
@@ -76,7 +76,8 @@ impl Term {
     /// Runs a duty until it is complete. The only error is the end of the term.
     pub(super) async fn run<D: Duty>(&self, mut duty: D) -> Result<(), Error> {
         let (_, mut watch) = self.store.watch();
-        let (mut backoff, mut last_error) = (FIRST_BACKOFF, None);
+        let mut backoff = FIRST_BACKOFF;
+        let mut last_error = None;
         loop {
             // The pass sees all changes up to here.
             while watch.try_next().is_some() {}
@@ -110,7 +111,8 @@ impl Term {
         begin: impl Fn(Id) -> D,
     ) -> Result<(), Error> {
         let (_, mut watch) = self.store.watch();
-        let (mut running, mut ids) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut running = FuturesUnordered::new();
+        let mut ids = BTreeSet::new();
         loop {
             for id in due(&self.store.view()) {
                 if ids.insert(id) {

@@ -16,15 +16,18 @@ const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// When this leader first saw each unregistered node.
 #[derive(Default)]
-pub(super) struct Unregistered(BTreeMap<NodeId, Instant>);
+pub(super) struct Unregistered {
+    first_seen: BTreeMap<NodeId, Instant>,
+}
 
 impl Unregistered {
     /// Removes the nodes whose timeout has passed. The next call retries a failure.
     pub(super) async fn reap(&mut self, store: &Store, term: Option<u64>, now: Instant) {
         let view = store.view();
-        let first_seen = |id| (id, self.0.get(&id).copied().unwrap_or(now));
-        self.0 = view.nodes().iter().filter(|node| node.is_unregistered()).map(|node| first_seen(node.id)).collect();
-        for (id, since) in &self.0 {
+        let first_seen = |id| (id, self.first_seen.get(&id).copied().unwrap_or(now));
+        self.first_seen =
+            view.nodes().iter().filter(|node| node.is_unregistered()).map(|node| first_seen(node.id)).collect();
+        for (id, since) in &self.first_seen {
             if now - *since < REGISTRATION_TIMEOUT {
                 continue;
             }

@@ -45,7 +45,8 @@ impl Duty for Deploying {
     const WAKE: Wake = Wake { at_change: |_| true, after: Duration::from_millis(100) };
 
     async fn pass(&mut self, term: &Term) -> Result<Next, Error> {
-        let (view, planned_at) = (&term.store.view(), Instant::now());
+        let view = &term.store.view();
+        let planned_at = Instant::now();
         let Some(deployment) = view.deployments().get(self.id).filter(|deployment| deployment.is_open) else {
             return Ok(Next::Done);
         };

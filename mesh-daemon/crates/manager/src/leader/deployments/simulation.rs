@@ -95,7 +95,7 @@ fn release(version: u64, seed: u64) -> Value {
 }
 
 impl Swarm {
-    /// One that runs the first release.
+    /// A swarm that runs the first release.
     fn new(seed: u64) -> Self {
         let (seconds, mut ids) = (Arc::new(AtomicI64::new(1)), 1..);
         let clock = Arc::clone(&seconds);

@@ -20,13 +20,16 @@ pub(super) const MAX_IN_FLIGHT: usize = 32;
 
 pub(super) struct Docker<'a> {
     pub(super) term: &'a Term,
-    /// Without those that the user has removed from mesh.
+    /// The hosts of the import, without those that the user has removed from mesh.
     pub(super) hosts: Vec<Host>,
 }
 
 impl<'a> Docker<'a> {
     pub(super) fn new(term: &'a Term, view: &Tables, import: &Import) -> Self {
-        Self { term, hosts: import.hosts.iter().filter(|it| view.nodes().get(it.node).is_some()).cloned().collect() }
+        Self {
+            term,
+            hosts: import.hosts.iter().filter(|host| view.nodes().get(host.node).is_some()).cloned().collect(),
+        }
     }
 
     /// Calls the engine of a host.
@@ -45,7 +48,7 @@ impl<'a> Docker<'a> {
     /// Asks the first of Docker's managers that answers.
     async fn of_swarm<T: DeserializeOwned>(&self, path: &str, sent: Option<&serde_json::Value>) -> Result<T, Refusal> {
         let mut last = Refusal::unavailable("no manager of Docker's swarm is a node of mesh");
-        for host in self.hosts.iter().filter(|it| it.is_manager) {
+        for host in self.hosts.iter().filter(|host| host.is_manager) {
             match self.call(host, path, sent).await {
                 Err(error) if error.is_of_host() => last = error,
                 answer => return answer,
@@ -58,11 +61,11 @@ impl<'a> Docker<'a> {
         self.of_swarm("/services", None).await
     }
 
-    /// None if it was removed.
+    /// Docker's service of that name; None if it was removed.
     pub(super) async fn service(&self, name: &str) -> Result<Option<types::Service>, Refusal> {
         match self.of_swarm::<types::Service>(&format!("/services/{name}"), None).await {
             Err(error) if error.is_not_found() => Ok(None),
-            found => found.map(|it| Some(it).filter(|it| it.spec.name == name)),
+            found => found.map(|found| Some(found).filter(|service| service.spec.name == name)),
         }
     }
 
@@ -86,8 +89,8 @@ impl<'a> Docker<'a> {
 
     pub(super) async fn set_availability(&self, wanted: fn(&Host) -> &str) -> Result<(), Refusal> {
         for mut node in self.of_swarm::<Vec<types::Node>>("/nodes", None).await? {
-            let wanted = self.hosts.iter().find(|it| it.docker_node == node.id).map(wanted);
-            if let Some(wanted) = wanted.filter(|it| *it != node.spec.availability) {
+            let wanted = self.hosts.iter().find(|host| host.docker_node == node.id).map(wanted);
+            if let Some(wanted) = wanted.filter(|availability| *availability != node.spec.availability) {
                 wanted.clone_into(&mut node.spec.availability);
                 self.post(&format!("/nodes/{}/update?version={}", node.id, node.version.index), &node.spec).await?;
             }
@@ -97,22 +100,22 @@ impl<'a> Docker<'a> {
 
     /// The containers that have processes. It fails unless every engine answers.
     pub(super) async fn containers(&self) -> Result<Vec<types::ContainerSummary>, Refusal> {
-        let asked = Vec::from_iter(self.hosts.iter().map(|it| self.call::<Vec<_>>(it, "/containers/json", None)));
+        let asked = Vec::from_iter(self.hosts.iter().map(|host| self.call::<Vec<_>>(host, "/containers/json", None)));
         stream::iter(asked).buffer_unordered(MAX_IN_FLIGHT).try_concat().await
     }
 
     /// Awaits all hosts, also after a failure: the next step must not overtake this one.
     pub(super) async fn on_all(&self, step: &types::HostStep) -> Result<(), Refusal> {
         let asked = Vec::from_iter(
-            self.hosts.iter().map(|it| answer_of(it, self.term.nodes.import_step(it.node, step.clone()))),
+            self.hosts.iter().map(|host| answer_of(host, self.term.nodes.import_step(host.node, step.clone()))),
         );
         let answers: Vec<_> = stream::iter(asked).buffer_unordered(MAX_IN_FLIGHT).collect().await;
-        answers.into_iter().try_for_each(|it| it.map(drop))
+        answers.into_iter().try_for_each(|answer| answer.map(drop))
     }
 
     /// Makes all engines leave the swarm, its managers last. One that is in another swarm by now stays there.
     pub(super) async fn dissolve(&self) -> Result<(), Refusal> {
-        let (managers, workers): (Vec<_>, Vec<_>) = self.hosts.iter().partition(|it| it.is_manager);
+        let (managers, workers): (Vec<_>, Vec<_>) = self.hosts.iter().partition(|host| host.is_manager);
         for host in workers.into_iter().chain(managers) {
             let swarm = self.call::<types::SystemInfo>(host, "/info", None).await?.swarm;
             if swarm.node_id == host.docker_node || swarm.node_id.is_empty() && swarm.local_node_state != "inactive" {

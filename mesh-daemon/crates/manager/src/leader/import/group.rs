@@ -57,7 +57,7 @@ pub(super) enum Delay {
     Store(#[from] Error),
 }
 
-/// One phase of one group. Its loss only repeats work.
+/// The state of one phase of one group. If a leader loses this state, the next only repeats work.
 pub(super) struct Work {
     pub(super) phase: Phase,
     plan: types::ImportGroup,
@@ -86,17 +86,18 @@ impl Work {
     }
 
     fn names(&self) -> BTreeSet<String> {
-        self.plan.services.iter().map(|it| it.spec.name.clone()).collect()
+        self.plan.services.iter().map(|planned| planned.spec.name.clone()).collect()
     }
 
     fn has_volume_in(&self, container: &types::ContainerSummary) -> bool {
-        container.mounts.iter().filter_map(types::MountPoint::volume).any(|it| self.plan.volumes.contains(it))
+        container.mounts.iter().filter_map(types::MountPoint::volume).any(|volume| self.plan.volumes.contains(volume))
     }
 
     async fn check(&self, docker: &Docker<'_>, view: &Tables) -> Result<Outcome, Delay> {
-        let (all, fail) = (docker.services().await?, |why| Ok(Outcome::Fail(Phase::Returned, why)));
+        let all = docker.services().await?;
+        let fail = |why| Ok(Outcome::Fail(Phase::Returned, why));
         for ImportService { id, version, spec, .. } in &self.plan.services {
-            let is_same = all.iter().any(|it| it.id == *id && it.version.index == *version);
+            let is_same = all.iter().any(|service| service.id == *id && service.version.index == *version);
             if !is_same || view.services().named(&spec.name).is_some() {
                 return fail(format!("service {} has changed since the plan was made", spec.name));
             }
@@ -104,10 +105,10 @@ impl Work {
         if self.plan.is_last {
             let mut planned = BTreeSet::new();
             for group in view.import_groups().iter() {
-                planned.extend(plan_of(group)?.services.into_iter().map(|it| it.spec.name));
+                planned.extend(plan_of(group)?.services.into_iter().map(|service| service.spec.name));
             }
-            let mut others = all.iter().filter(|it| !it.spec.labels.contains_key(types::IMPORT_HELPER_LABEL));
-            if let Some(new) = others.find(|it| !planned.contains(&it.spec.name)) {
+            let mut others = all.iter().filter(|service| !service.spec.labels.contains_key(types::IMPORT_HELPER_LABEL));
+            if let Some(new) = others.find(|service| !planned.contains(&service.spec.name)) {
                 return fail(format!("Docker has got service {} since the plan was made", new.spec.name));
             }
         }
@@ -123,21 +124,25 @@ impl Work {
             Err(error) if error.is_conflict() => return fail(error.message),
             taken => taken?,
         }
-        let (names, containers) = (self.names(), docker.containers().await?);
-        let mut others =
-            containers.iter().filter(|it| it.labels.get(SERVICE_LABEL).is_none_or(|it| !names.contains(it)));
-        if let Some(other) = others.find(|it| self.has_volume_in(it)) {
+        let names = self.names();
+        let containers = docker.containers().await?;
+        let mut others = containers
+            .iter()
+            .filter(|container| container.labels.get(SERVICE_LABEL).is_none_or(|name| !names.contains(name)));
+        if let Some(other) = others.find(|container| self.has_volume_in(container)) {
             return fail(format!("container {} has begun to use one of its volumes", other.names.concat()));
         }
-        let tasks = docker.tasks(&Vec::from_iter(self.plan.services.iter().map(|it| it.id.clone()))).await;
+        let tasks = docker.tasks(&Vec::from_iter(self.plan.services.iter().map(|planned| planned.id.clone()))).await;
         let tasks = match tasks {
             Err(error) if error.is_not_found() => return fail(error.message),
             tasks => tasks?,
         };
-        for service in self.plan.services.iter().filter(|it| !it.imported.homes.is_empty()) {
-            let homes = docker.hosts.iter().filter(|host| service.imported.homes.values().any(|it| *it == host.node));
-            let mut running = tasks.iter().filter(|it| it.service_id == service.id && it.status.state == "running");
-            if running.any(|task| homes.clone().all(|it| it.docker_node != task.node_id)) {
+        for service in self.plan.services.iter().filter(|planned| !planned.imported.homes.is_empty()) {
+            let homes =
+                docker.hosts.iter().filter(|host| service.imported.homes.values().any(|home| *home == host.node));
+            let mut running =
+                tasks.iter().filter(|task| task.service_id == service.id && task.status.state == "running");
+            if running.any(|task| homes.clone().all(|host| host.docker_node != task.node_id)) {
                 return fail(format!("service {} has changed its node since the plan was made", service.spec.name));
             }
         }
@@ -183,17 +188,19 @@ impl Work {
             return Ok(Outcome::Stay);
         }
         let names = self.names();
-        let is_own = |it: &types::ContainerSummary| {
-            it.labels.get(SERVICE_LABEL).is_some_and(|it| names.contains(it)) || self.has_volume_in(it)
+        let is_own = |container: &types::ContainerSummary| {
+            container.labels.get(SERVICE_LABEL).is_some_and(|name| names.contains(name))
+                || self.has_volume_in(container)
         };
         Ok(if docker.containers().await?.iter().any(is_own) { Outcome::Stay } else { Outcome::Enter(Phase::Starting) })
     }
 
     /// Creates the services, those with data first, and judges them as a deployment does.
     async fn start(&mut self, term: &Term, view: &Tables) -> Result<Outcome, Delay> {
-        let mut missing =
-            Vec::from_iter(self.plan.services.iter().filter(|it| view.services().named(&it.spec.name).is_none()));
-        missing.sort_by_key(|it| it.imported.homes.is_empty());
+        let mut missing = Vec::from_iter(
+            self.plan.services.iter().filter(|planned| view.services().named(&planned.spec.name).is_none()),
+        );
+        missing.sort_by_key(|planned| planned.imported.homes.is_empty());
         for some in missing.chunks(MAX_WRITES) {
             match term.write(|tx| some.iter().try_for_each(|planned| self.create(tx, planned, term.clock.now()))).await
             {
@@ -202,7 +209,7 @@ impl Work {
             }
         }
         let mut is_proven = missing.is_empty();
-        for service in self.plan.services.iter().filter_map(|it| view.services().named(&it.spec.name)) {
+        for service in self.plan.services.iter().filter_map(|planned| view.services().named(&planned.spec.name)) {
             let condition = condition::of(view, service, term.clock.now());
             let live = Live { service: Arc::new(convert::service(service)), condition };
             let trial = self.trials.entry(service.id).or_insert_with(|| Trial::new(None, &live));
@@ -221,15 +228,17 @@ impl Work {
     }
 
     fn create(&self, tx: &mut Tx, service: &ImportService, now: Timestamp) -> Result<(), Error> {
-        let is_starting = tx.import_groups().named(&self.plan.name).is_some_and(|it| it.phase == Phase::Starting);
+        let is_starting = tx.import_groups().named(&self.plan.name).is_some_and(|group| group.phase == Phase::Starting);
         if !is_starting || tx.services().named(&service.spec.name).is_some() {
             return Ok(());
         }
-        let (id, spec, found) = (ServiceId::from_u128(rand::random()), &service.spec, &Survey::default());
+        let id = ServiceId::from_u128(rand::random());
+        let spec = &service.spec;
+        let found = &Survey::default();
         let put = Put { id, spec, origin: Origin::of(spec, None), auth: service.auth.as_deref(), found, groups: &[] };
         let refused = |error| Error::Conflict(format!("service {}: {error}", spec.name));
         put.apply(tx, &[], now).map_err(refused)?;
-        Ok(tx.modify::<Service>(id, |it| it.imported = Some(service.imported.clone()))?)
+        Ok(tx.modify::<Service>(id, |stored| stored.imported = Some(service.imported.clone()))?)
     }
 
     /// Commits with the phase `moved`. A stack is whole within its group.
@@ -238,14 +247,17 @@ impl Work {
         for planned in &self.plan.services {
             let Some(service) = tx.services().named(&planned.spec.name).cloned() else { continue };
             if planned.imported.has_completed {
-                tx.modify::<Service>(service.id, |it| it.imported.iter_mut().for_each(|it| it.has_completed = false))?;
+                tx.modify::<Service>(service.id, |stored| {
+                    stored.imported.iter_mut().for_each(|imported| imported.has_completed = false)
+                })?;
             }
             if let Some(stack) = planned.spec.labels.get(STACK_LABEL) {
                 stacks.entry(stack).or_default().push(convert::service(&service).spec);
             }
         }
         for (stack, services) in stacks {
-            let (description, outcome) = (IMPORTED.to_owned(), SUCCEEDED.to_owned());
+            let description = IMPORTED.to_owned();
+            let outcome = SUCCEEDED.to_owned();
             let revision = types::Revision { description, outcome, services, ..types::Revision::default() };
             // A stack that is too large for a revision has moved all the same.
             if let Err(error) = revisions::append(tx, RevisionId::from_u128(rand::random()), stack, &revision) {
@@ -258,20 +270,21 @@ impl Work {
     /// The images that Docker may have pruned, each with its name in mesh. Docker pulls one that is named by its digest.
     fn images(&self) -> BTreeMap<String, String> {
         let image = |spec: &types::ServiceSpec| Some(spec.task_template.container_spec.as_ref()?.image.clone());
-        let names = self.plan.services.iter().filter_map(|it| image(&it.original).zip(image(&it.spec)));
+        let names = self.plan.services.iter().filter_map(|planned| image(&planned.original).zip(image(&planned.spec)));
         names.filter(|(name, _)| !name.contains('@') && !name.starts_with("sha256:")).collect()
     }
 
     async fn remove(&self, docker: &Docker<'_>, view: &Tables) -> Result<Outcome, Delay> {
         let names = self.names();
-        let stacks = BTreeSet::from_iter(self.plan.services.iter().filter_map(|it| it.spec.labels.get(STACK_LABEL)));
-        let left = Vec::from_iter(names.iter().filter(|it| view.services().named(it).is_some()));
-        let runs = view.tasks().iter().any(|it| it.status.state.is_on_node() && names.contains(&it.service_name));
+        let stacks =
+            BTreeSet::from_iter(self.plan.services.iter().filter_map(|planned| planned.spec.labels.get(STACK_LABEL)));
+        let left = Vec::from_iter(names.iter().filter(|name| view.services().named(name).is_some()));
+        let runs = view.tasks().iter().any(|task| task.status.state.is_on_node() && names.contains(&task.service_name));
         if !left.is_empty() || !runs {
             docker.on_all(&HostStep::ImagesBack(self.images())).await?;
         }
         for some in left.chunks(MAX_WRITES) {
-            docker.term.write(|tx| some.iter().try_for_each(|it| services::remove(tx, it))).await?;
+            docker.term.write(|tx| some.iter().try_for_each(|service| services::remove(tx, service))).await?;
         }
         if runs || !left.is_empty() {
             return Ok(Outcome::Stay);
@@ -284,20 +297,24 @@ impl Work {
 
     /// Whether Docker has yet to stop a task of a [parked] service. Swarm would start a successor beside it.
     async fn is_stopping(&self, docker: &Docker<'_>) -> Result<bool, Refusal> {
-        let (names, mut services) = (self.names(), docker.services().await?);
-        services.retain(|it| names.contains(&it.spec.name) && it.spec == parked(it.spec.clone()));
-        let tasks = docker.tasks(&Vec::from_iter(services.iter().map(|it| it.id.clone()))).await?;
+        let names = self.names();
+        let mut services = docker.services().await?;
+        services.retain(|service| names.contains(&service.spec.name) && service.spec == parked(service.spec.clone()));
+        let tasks = docker.tasks(&Vec::from_iter(services.iter().map(|service| service.id.clone()))).await?;
         let is_own = |container: &types::ContainerSummary| {
-            services.iter().any(|it| container.labels.get(SERVICE_LABEL) == Some(&it.spec.name))
+            services.iter().any(|service| container.labels.get(SERVICE_LABEL) == Some(&service.spec.name))
         };
         Ok(tasks.iter().any(may_run) || docker.containers().await?.iter().any(is_own))
     }
 
     /// Writes each restored spec once more. Otherwise `docker service rollback` would return to the [parked] one, which has no tasks.
     async fn forget_parking(&self, docker: &Docker<'_>) -> Result<(), Refusal> {
-        for planned in self.plan.services.iter().filter(|it| !it.imported.has_completed && !is_job(&it.spec)) {
-            let was_parked =
-                |it: &types::Service| it.previous_spec.as_ref().is_some_and(|it| *it == parked(it.clone()));
+        for planned in
+            self.plan.services.iter().filter(|planned| !planned.imported.has_completed && !is_job(&planned.spec))
+        {
+            let was_parked = |service: &types::Service| {
+                service.previous_spec.as_ref().is_some_and(|previous| *previous == parked(previous.clone()))
+            };
             if let Some(service) = docker.service(&planned.spec.name).await?.filter(was_parked) {
                 docker.update(&service, &service.spec).await?;
             }
@@ -322,28 +339,32 @@ impl Work {
             self.update(docker, restored).await?;
             self.forget_parking(docker).await.inspect_err(|_| self.updated = None)?;
             if self.plan.is_last {
-                docker.set_availability(|it| &it.availability).await.inspect_err(|_| self.updated = None)?;
+                docker.set_availability(|host| &host.availability).await.inspect_err(|_| self.updated = None)?;
             }
         }
-        let (tasks, containers) = (self.tasks(docker).await?, docker.containers().await?);
+        let tasks = self.tasks(docker).await?;
+        let containers = docker.containers().await?;
         let is_running = |task: &&types::Task| task.status.state == "running" && task.desired_state == "running";
-        let running = BTreeSet::from_iter(tasks.iter().filter(is_running).map(|it| &it.id));
+        let running = BTreeSet::from_iter(tasks.iter().filter(is_running).map(|task| &task.id));
         let count = |name: &String| {
-            let own = containers.iter().filter(|it| it.labels.get(SERVICE_LABEL) == Some(name));
-            own.filter(|it| it.labels.get("com.docker.swarm.task.id").is_some_and(|id| running.contains(id))).count()
+            let own = containers.iter().filter(|container| container.labels.get(SERVICE_LABEL) == Some(name));
+            own.filter(|container| {
+                container.labels.get("com.docker.swarm.task.id").is_some_and(|id| running.contains(id))
+            })
+            .count()
         };
-        let lacking = self.plan.services.iter().find(|it| count(&it.spec.name) < it.running);
+        let lacking = self.plan.services.iter().find(|planned| count(&planned.spec.name) < planned.running);
         if let Some(planned) = lacking
             && self.updated.as_ref().is_none_or(|(at, _)| at.elapsed() < RETURN_TIMEOUT)
         {
-            let is_new = |it: &&types::Task| it.service_id == planned.id && it.version.index > planned.version;
+            let is_new = |task: &&types::Task| task.service_id == planned.id && task.version.index > planned.version;
             let is_late = self.begun.elapsed() > QUIET_TIMEOUT;
-            let failed = tasks.iter().filter(is_new).filter(|it| is_late && !it.status.err.is_empty());
-            return failed.max_by_key(|it| it.version.index).map_or(Ok(Outcome::Stay), |it| {
-                Err(Refusal::unavailable(format!("service {}: {}", planned.spec.name, it.status.err)).into())
+            let failed = tasks.iter().filter(is_new).filter(|task| is_late && !task.status.err.is_empty());
+            return failed.max_by_key(|task| task.version.index).map_or(Ok(Outcome::Stay), |task| {
+                Err(Refusal::unavailable(format!("service {}: {}", planned.spec.name, task.status.err)).into())
             });
         }
-        let lacking = lacking.map(|it| &it.spec.name);
+        let lacking = lacking.map(|planned| &planned.spec.name);
         let kept = if lacking.is_some() { volumes.clone() } else { self.plan.guarded.clone() };
         docker.on_all(&HostStep::Return { volumes, kept }).await?;
         Ok(lacking.map_or(Outcome::Enter(Phase::Returned), |name| {
@@ -366,7 +387,7 @@ fn parked(mut spec: types::ServiceSpec) -> types::ServiceSpec {
         mode.replicas = Some(0);
     } else {
         let constraints = &mut spec.task_template.placement.get_or_insert_default().constraints;
-        constraints.retain(|it| it != NOWHERE);
+        constraints.retain(|constraint| constraint != NOWHERE);
         constraints.push(NOWHERE.to_owned());
     }
     spec

@@ -121,7 +121,8 @@ fn take_turn(tx: &mut Tx) -> Result<Next, Error> {
 async fn finish(term: &Term) -> Result<(), Error> {
     let view = term.confirmed_view().await?;
     let Some(import) = driven(&view).filter(|import| import.goal == Goal::Finish) else { return Ok(()) };
-    let (docker, mut volumes) = (Docker::new(term, &view, import), BTreeSet::new());
+    let docker = Docker::new(term, &view, import);
+    let mut volumes = BTreeSet::new();
     for group in view.import_groups().iter() {
         volumes.extend(plan_of(group)?.volumes);
     }
