@@ -39,7 +39,9 @@ pub struct Layout {
 /// # Errors
 /// A document cannot be read or is malformed, or the image is not for this platform.
 pub async fn layout(source: &dyn BlobSource, top: &Digest) -> Result<Layout, ImageError> {
-    let (mut search, mut documents, mut next) = (Search::default(), Vec::new(), top.clone());
+    let mut search = Search::default();
+    let mut documents = Vec::new();
+    let mut next = top.clone();
     let parts = loop {
         let bytes = document(source, &next).await?;
         let parsed = Document::parse(&format!("manifest {next}"), &bytes)?;
@@ -57,7 +59,8 @@ pub async fn layout(source: &dyn BlobSource, top: &Digest) -> Result<Layout, Ima
 
 async fn document(source: &dyn BlobSource, digest: &Digest) -> Result<Vec<u8>, ImageError> {
     let failed = |source| ImageError::Transfer { digest: digest.clone(), source };
-    let (mut chunks, mut bytes) = (source.open(digest).await.map_err(failed)?, Vec::new());
+    let mut chunks = source.open(digest).await.map_err(failed)?;
+    let mut bytes = Vec::new();
     while let Some(chunk) = chunks.try_next().await.map_err(failed)?.filter(|_| bytes.len() as u64 <= DOCUMENT_BYTES) {
         bytes.extend_from_slice(&chunk);
     }

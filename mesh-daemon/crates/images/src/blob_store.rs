@@ -158,7 +158,8 @@ impl VerifyingReader {
 }
 
 fn assemble(content: &Content, configs: &[Digest]) -> Result<ImageParts, ImageError> {
-    let (mut parts, mut manifests) = (ImageParts::default(), BTreeMap::new());
+    let mut parts = ImageParts::default();
+    let mut manifests = BTreeMap::new();
     let mut describe = |digest: &Digest, media_type: &str| {
         let size = content.size(digest)?;
         parts.blobs.insert(digest.to_string(), size);
@@ -166,7 +167,8 @@ fn assemble(content: &Content, configs: &[Digest]) -> Result<ImageParts, ImageEr
     };
     let store = |document: Value| content.ingest(&mut document.to_string().as_bytes(), None);
     for digest in configs {
-        let (what, bytes) = (format!("image configuration {digest}"), content.document(digest)?);
+        let what = format!("image configuration {digest}");
+        let bytes = content.document(digest)?;
         let (os, architecture) = manifest::platform(&what, &bytes)?;
         if os != "linux" || parts.configs.insert(architecture.clone(), digest.to_string()).is_some() {
             return Err(ImageError::Unsupported {

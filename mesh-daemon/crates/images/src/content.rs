@@ -77,7 +77,8 @@ impl Content {
 
     /// Stores a blob that arrives from another machine. It may have `max_bytes`, and leaves [`MIN_FREE_BYTES`] on the disk.
     pub(super) fn receive(&self, from: &mut dyn Read, digest: &Digest, max_bytes: u64) -> Result<(), ImageError> {
-        let (mut ingest, mut chunk) = (self.begin(None)?, vec![0; CHUNK]);
+        let mut ingest = self.begin(None)?;
+        let mut chunk = vec![0; CHUNK];
         loop {
             let read =
                 from.read(&mut chunk).map_err(|source| ImageError::Transfer { digest: digest.clone(), source })?;

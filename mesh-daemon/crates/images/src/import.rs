@@ -117,7 +117,8 @@ fn layout(content: &Content, index: &[u8]) -> Result<Vec<ImportedImage>, ImageEr
     let is_image = |entry: &&Descriptor| entry.annotations().iter().all(|all| !all.contains_key(SUBJECT_ANNOTATION));
     let named = index.manifests().iter().filter(is_image).map(|entry| {
         let top = manifest::digest(entry)?;
-        let (mut search, mut manifest) = (manifest::Search::default(), top.clone());
+        let mut search = manifest::Search::default();
+        let mut manifest = top.clone();
         while let Document::Index(inner) =
             Document::parse(&format!("manifest {manifest}"), &content.document(&manifest)?)?
         {

@@ -247,7 +247,8 @@ pub(super) fn read(content: &Content, manifest: &Digest) -> Result<Image, ImageE
             found: format!("linux/{architecture}"),
         });
     }
-    let (blobs, diffs) = (parts.layers(), config.rootfs.diff_ids);
+    let blobs = parts.layers();
+    let diffs = config.rootfs.diff_ids;
     if blobs.len() != diffs.len() {
         let why = format!("it has {} layers, and its configuration names {}", blobs.len(), diffs.len());
         return Err(malformed(&what, why));

@@ -39,9 +39,9 @@ pub(super) struct Named {
 /// How an image got a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
-    /// By a pull.
+    /// A pull gave the name.
     Registry,
-    /// By a load, a tag or a build.
+    /// A load, a tag or a build gave the name.
     Local,
 }
 

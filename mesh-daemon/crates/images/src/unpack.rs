@@ -260,7 +260,8 @@ enum FileKind {
 /// Sets owner, mode and xattrs, in this order so that none clears another. Returns the mtime.
 fn set_attributes(path: &Path, entry: &TarEntry, whose: FileKind) -> io::Result<u64> {
     let number = |number: u64| u32::try_from(number).map_err(|_| io::Error::other("uid or gid exceeds 32 bits"));
-    let (uid, gid) = (number(entry.uid)?, number(entry.gid)?);
+    let uid = number(entry.uid)?;
+    let gid = number(entry.gid)?;
     std::os::unix::fs::lchown(path, Some(uid), Some(gid))?;
     if whose == FileKind::File {
         fs::set_permissions(path, Permissions::from_mode(entry.mode & 0o7777))?;

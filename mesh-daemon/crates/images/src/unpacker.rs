@@ -94,7 +94,9 @@ impl Unpacker {
             Ok(Reply::Invalid(reason)) => Err(ImageError::InvalidLayer { reason }),
             Ok(Reply::Failed(reason)) => Err(ImageError::Unpacker { reason }),
             Err(_) => {
-                let (layer, mib, status) = (&request.packed.blob, self.memory_bytes >> 20, output.status);
+                let layer = &request.packed.blob;
+                let mib = self.memory_bytes >> 20;
+                let status = output.status;
                 let stderr = String::from_utf8_lossy(&output.stderr);
                 let said = stderr.lines().find(|line| !line.is_empty()).unwrap_or("no message");
                 let reason = format!(

@@ -34,9 +34,9 @@ const MAX_CHECKS: usize = 1024;
 /// When the image of a container is pulled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PullPolicy {
-    /// Only if it is not local.
+    /// The image is pulled only if it is not local.
     Missing,
-    /// Also if its tag has moved in the registry. If that pull fails, the local image is used.
+    /// The image is also pulled if its tag has moved in the registry. If that pull fails, the local image is used.
     Newer,
 }
 
@@ -119,7 +119,8 @@ impl TagChecks {
     async fn until_deadline(&self, reference: &Reference) {
         let deadline = Instant::now() + CHECK_TIMEOUT;
         sleep(FAST_FAILURE_THRESHOLD).await;
-        let (asked, lookup) = (Instant::now(), (self.resolves)(reference.resolve_registry().to_owned()));
+        let asked = Instant::now();
+        let lookup = (self.resolves)(reference.resolve_registry().to_owned());
         let is_resolved = timeout(LOOKUP_TIMEOUT, lookup).await.unwrap_or(false);
         sleep_until(if is_resolved { deadline + MAX_LOOKUPS * asked.elapsed() } else { deadline }).await;
     }

@@ -120,7 +120,7 @@ fn parse_challenge(text: &str) -> Option<Challenge> {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SessionKey {
     pub(super) endpoint: Endpoint,
-    /// None for a login.
+    /// The repository to be read; None for a login.
     pub(super) repository: Option<String>,
     pub(super) credentials: Credentials,
     pub(super) timeout: ConnectTimeout,

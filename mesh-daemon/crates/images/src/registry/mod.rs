@@ -105,7 +105,8 @@ impl RegistryClient {
 
     /// Checks credentials. Returns the identity token to store in place of the password, if there is one.
     pub(super) async fn login(&self, registry: &str, credentials: &Credentials) -> Result<Option<String>, ImageError> {
-        let (endpoint, credentials) = (self.options.origin(registry).await?, credentials.clone());
+        let endpoint = self.options.origin(registry).await?;
+        let credentials = credentials.clone();
         let files = read_certs(endpoint.clone()).await?;
         let key = SessionKey { endpoint, repository: None, credentials, timeout: ConnectTimeout::Long };
         let session = Session::open(key, files).await?;
@@ -138,7 +139,8 @@ impl RegistryClient {
             match self.attempt(&key, &operation).await {
                 done @ (Ok(_) | Err(ImageError::Full { .. })) => return done,
                 Err(error) => {
-                    let (mirror, error) = (key.endpoint.url.as_str(), chain(&error));
+                    let mirror = key.endpoint.url.as_str();
+                    let error = chain(&error);
                     tracing::info!(mirror, %reference, error, "registry client: mirror failed; trying the next endpoint");
                 }
             }
@@ -183,7 +185,8 @@ async fn read_certs(endpoint: Endpoint) -> Result<Arc<CertFiles>, ImageError> {
 
 /// Turns the error of a request into one that names the image and its registry.
 fn name_image(reference: &Reference, credentials: &Credentials, error: ImageError) -> ImageError {
-    let (registry, reference) = (reference.resolve_registry().to_owned(), reference.whole());
+    let registry = reference.resolve_registry().to_owned();
+    let reference = reference.whole();
     match error {
         ImageError::Login { reason, .. } => {
             ImageError::Unauthorised { registry, reference, anonymous: *credentials == Credentials::Anonymous, reason }

@@ -17,7 +17,8 @@ fn select(url: &Url, environment: impl Fn(&str) -> Option<String>) -> Option<Str
             .filter_map(|name| environment(name))
             .find(|value| !value.is_empty())
     };
-    let (host, port) = (url.host_str()?.trim_matches(['[', ']']), url.port_or_known_default()?);
+    let host = url.host_str()?.trim_matches(['[', ']']);
+    let port = url.port_or_known_default()?;
     let is_loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
     let exceptions = variable("no_proxy").unwrap_or_default().to_lowercase();
     if is_loopback || exceptions.split(',').any(|entry| covers(entry.trim(), host, port)) {

@@ -63,7 +63,8 @@ pub(super) async fn image(
     };
     let announced = announced.filter(|digest| reference.digest().is_none_or(|own| own == digest.to_string()));
     let (top, mut document) = store_manifest(session, content, reference, announced).await?;
-    let (mut search, mut manifest) = (Search::default(), top.clone());
+    let mut search = Search::default();
+    let mut manifest = top.clone();
     let parts = loop {
         match document {
             Document::Manifest(parts) => break parts,
@@ -75,7 +76,8 @@ pub(super) async fn image(
     let index = Some(top).filter(|top| *top != manifest);
     blob(session, content, config_digest(&parts)?, parts.config().size()).await?;
     // Refuse an unusable image before its layers are downloaded.
-    let (stored, digest) = (content.clone(), manifest.clone());
+    let stored = content.clone();
+    let digest = manifest.clone();
     blocking(move || manifest::read(&stored, &digest)).await?;
     let mut layers = BTreeMap::new();
     for layer in parts.layers() {
@@ -185,7 +187,8 @@ async fn blob(session: &Session, content: &Arc<Content>, digest: Digest, length:
         return Ok(());
     }
     let (chunks, arriving) = mpsc::channel(CHUNK_QUEUE);
-    let (content, expected) = (content.clone(), digest.clone());
+    let content = content.clone();
+    let expected = digest.clone();
     let writing = blocking(move || write(&content, arriving, &expected, length));
     match tokio::join!(fetch_blob(session, &digest, chunks), writing) {
         // A truncated blob is only a symptom of the failed download; other write errors, such as a full disk, are causes.
@@ -196,7 +199,8 @@ async fn blob(session: &Session, content: &Arc<Content>, digest: Digest, length:
 
 /// Streams a blob to the writer, resuming after transient errors.
 async fn fetch_blob(session: &Session, digest: &Digest, chunks: mpsc::Sender<Bytes>) -> Result<(), ImageError> {
-    let (mut have, mut pause) = (0_u64, INITIAL_BACKOFF);
+    let mut have = 0_u64;
+    let mut pause = INITIAL_BACKOFF;
     for _ in 1..MAX_ATTEMPTS {
         match resume(session, digest, &mut have, &chunks).await {
             Err(error) if is_transient(&error) => {

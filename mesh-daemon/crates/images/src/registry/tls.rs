@@ -29,7 +29,8 @@ pub(super) struct CertFiles(BTreeMap<PathBuf, Vec<u8>>);
 impl CertFiles {
     /// Reads the endpoint's directory, which need not exist. Blocks.
     pub(super) fn read(endpoint: &Endpoint) -> Result<Self, ImageError> {
-        let (mut files, mut found) = (Self::default(), 0);
+        let mut files = Self::default();
+        let mut found = 0;
         let Some(directory) = &endpoint.certs_dir else { return Ok(files) };
         let entries = match fs::read_dir(directory) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(files),
@@ -52,7 +53,8 @@ impl CertFiles {
 
     /// Builds the TLS configuration. The first call blocks to load the system's CAs.
     pub(super) fn client_config(&self, endpoint: &Endpoint) -> Result<ClientConfig, ImageError> {
-        let (mut listed, mut identities) = (Vec::new(), Vec::new());
+        let mut listed = Vec::new();
+        let mut identities = Vec::new();
         for (path, pem) in &self.0 {
             match extension(path) {
                 "crt" => listed.extend(certificates(path, pem)?),
@@ -111,7 +113,8 @@ fn system_roots() -> &'static RootCertStore {
     static ROOTS: OnceLock<RootCertStore> = OnceLock::new();
     static NONE: RootCertStore = RootCertStore { roots: Vec::new() };
     ROOTS.get().unwrap_or_else(|| {
-        let (mut roots, loaded) = (RootCertStore::empty(), rustls_native_certs::load_native_certs());
+        let mut roots = RootCertStore::empty();
+        let loaded = rustls_native_certs::load_native_certs();
         roots.add_parsable_certificates(loaded.certs);
         if roots.is_empty() {
             // Not cached, so that installing them needs no restart.
@@ -124,7 +127,7 @@ fn system_roots() -> &'static RootCertStore {
 
 #[derive(Debug)]
 struct RegistryVerifier {
-    /// None for an insecure registry.
+    /// What the server is verified against; None for an insecure registry.
     trust: Option<Trust>,
     algorithms: WebPkiSupportedAlgorithms,
 }

@@ -25,7 +25,7 @@ impl ImageStore {
         let Some(_exclusive) = self.try_gc_lock().await else { return Ok(Vec::new()) };
         let store = self.clone();
         let (removed, used) = blocking(move || {
-            let used = (store.0.used)();
+            let used = (store.inner.used)();
             Ok((store.remove_excess(&used)?, used))
         })
         .await?;
@@ -35,11 +35,11 @@ impl ImageStore {
 
     /// Removes references, and leaves their content to the sweep.
     fn remove_excess(&self, used: &InUse) -> Result<Vec<String>, ImageError> {
-        let sizes = self.0.sizes()?;
-        let limit = self.0.limit(sizes.values().sum())?;
+        let sizes = self.inner.sizes()?;
+        let limit = self.inner.limit(sizes.values().sum())?;
         let mut removed = Vec::new();
         for name in self.candidates(used) {
-            if self.0.needed(used)?.parts.iter().filter_map(|part| sizes.get(part)).sum::<u64>() <= limit {
+            if self.inner.needed(used)?.parts.iter().filter_map(|part| sizes.get(part)).sum::<u64>() <= limit {
                 break;
             }
             self.references().remove(&name)?;
@@ -51,7 +51,8 @@ impl ImageStore {
     /// The references that may go, least recently used first. One that must stay keeps the other names of its image, whose
     /// removal would free nothing.
     fn candidates(&self, used: &InUse) -> Vec<String> {
-        let (references, now) = (self.references(), (self.0.clock)());
+        let references = self.references();
+        let now = (self.inner.clock)();
         let all = || references.iter().map(|(_, named)| named);
         let stays = all().filter(|named| !named.is_pulled() || now.duration_since(named.used).abs() < MIN_IDLE);
         let kept: BTreeSet<_> = stays.map(|named| &named.manifest).chain(used.manifests.keys()).collect();

@@ -50,7 +50,7 @@ impl ImageStore {
         let plan = move || images.iter().try_fold(ArchivePlan::default(), |plan, image| store.plan_export(plan, image));
         let ArchivePlan { blobs, descriptors, images } = blocking(plan).await?;
         let protected = Arc::new(blobs.clone());
-        let mut exports = self.0.exports.lock();
+        let mut exports = self.inner.exports.lock();
         exports.retain(|export| export.strong_count() > 0);
         exports.push(Arc::downgrade(&protected));
 
@@ -59,7 +59,7 @@ impl ImageStore {
             document(INDEX, &json!({ "schemaVersion": 2, "mediaType": manifest::OCI_INDEX, "manifests": descriptors })),
             document(DOCKER_MANIFEST, &images.into_values().collect()),
         ];
-        let content = self.0.content.clone();
+        let content = self.inner.content.clone();
         let blobs = stream::iter(blobs).flat_map(move |(digest, size)| {
             let _protected = &protected;
             let file = stream::once(tokio::fs::File::open(content.path(&digest)));
@@ -71,7 +71,8 @@ impl ImageStore {
 
     fn plan_export(&self, mut plan: ArchivePlan, export: &Export) -> Result<ArchivePlan, ImageError> {
         let (Export::Named(reference) | Export::Unnamed(reference)) = export;
-        let (content, parsed) = (&self.0.content, references::parse(reference)?);
+        let content = &self.inner.content;
+        let parsed = references::parse(reference)?;
         let named = self.references().find(&parsed).map(|(_, named)| named.clone());
         let named = named.ok_or_else(|| ImageError::Unknown { reference: reference.clone() })?;
         let image = manifest::read(content, &named.manifest)?;

@@ -22,7 +22,7 @@ pub struct ImageSummary {
     pub id: Digest,
     /// The creation time in the image configuration.
     pub created: Option<String>,
-    /// When it last got a reference, if known.
+    /// When the image last got a reference, if known.
     pub tagged: Option<Timestamp>,
     /// The labels in the image configuration.
     pub labels: BTreeMap<String, String>,
@@ -64,11 +64,11 @@ impl ImageStore {
         for (name, named) in self.references().iter() {
             by_manifest.entry(named.manifest.clone()).or_default().push((name.to_owned(), named.clone()));
         }
-        let sizes = self.0.sizes()?;
+        let sizes = self.inner.sizes()?;
         let mut by_id = BTreeMap::new();
         for (manifest, references) in by_manifest {
             // List a corrupt image too, so that the user can remove it.
-            let image = manifest::read(&self.0.content, &manifest).ok();
+            let image = manifest::read(&self.inner.content, &manifest).ok();
             let id = image.as_ref().map_or(&manifest, |image| &image.id).clone();
             let summary = by_id.entry(id.clone()).or_insert_with(|| ImageSummary::new(id, manifest));
             for (name, named) in references {
@@ -91,10 +91,13 @@ impl ImageStore {
     /// # Errors
     /// The image does not exist or is corrupt.
     pub async fn details(&self, reference: &str) -> Result<ImageDetails, ImageError> {
-        let (store, reference, lease) = (self.clone(), reference.to_owned(), self.lease().await);
+        let store = self.clone();
+        let reference = reference.to_owned();
+        let lease = self.lease().await;
         let read = move || {
             let image = store.find(&lease, &reference)?.ok_or(ImageError::Unknown { reference })?;
-            let (content, layers) = (&store.0.content, &store.0.layers);
+            let content = &store.inner.content;
+            let layers = &store.inner.layers;
             let configuration = serde_json::from_slice(&content.document(&image.id)?)
                 .map_err(|source| manifest::malformed(&format!("image configuration {}", image.id), source))?;
             let sizes = image.layers.iter().map(|layer| layers.size(layer).or_else(|| content.size(&layer.blob).ok()));

@@ -68,7 +68,9 @@ impl ImageOptions {
 
 /// The images of a node. A clone is the same store.
 #[derive(Clone)]
-pub struct ImageStore(Arc<Inner>);
+pub struct ImageStore {
+    inner: Arc<Inner>,
+}
 
 struct Inner {
     options: ImageOptions,
@@ -122,24 +124,14 @@ impl ImageStore {
         let references = Mutex::new(References::open(options.root.join("images.json"), here)?);
         let registries = RegistryClient::new(options.registries.clone());
         let (gc_lock, busy, tag_checks, exports) = Default::default();
-        Ok(Self(Arc::new(Inner {
-            options,
-            content,
-            layers,
-            references,
-            gc_lock,
-            busy,
-            registries,
-            tag_checks,
-            exports,
-            clock,
-            used,
-        })))
+        let inner =
+            Inner { options, content, layers, references, gc_lock, busy, registries, tag_checks, exports, clock, used };
+        Ok(Self { inner: Arc::new(inner) })
     }
 
     /// Takes a lease, which protects all images until it is dropped.
     pub async fn lease(&self) -> Lease {
-        Lease(self.0.gc_lock.clone().read_owned().await)
+        Lease(self.inner.gc_lock.clone().read_owned().await)
     }
 
     /// The image of a reference, if it is on this node.
@@ -149,7 +141,7 @@ impl ImageStore {
     pub fn find(&self, _lease: &Lease, reference: &str) -> Result<Option<Image>, ImageError> {
         let parsed = references::parse(reference)?;
         let found = self.references().find(&parsed).map(|(_, named)| named.manifest.clone());
-        found.map(|manifest| manifest::read(&self.0.content, &manifest)).transpose()
+        found.map(|manifest| manifest::read(&self.inner.content, &manifest)).transpose()
     }
 
     /// The image of a container, whatever has become of its names.
@@ -157,12 +149,12 @@ impl ImageStore {
     /// # Errors
     /// The stored image is missing or corrupt.
     pub fn by_manifest(&self, _lease: &Lease, manifest: &Digest) -> Result<Image, ImageError> {
-        manifest::read(&self.0.content, manifest)
+        manifest::read(&self.inner.content, manifest)
     }
 
-    /// Like [`ImageStore::find`], but treats a corrupt or incomplete image as missing.
+    /// Finds an image as [`ImageStore::find`] does, but treats a corrupt or incomplete image as missing.
     fn find_intact(&self, lease: &Lease, reference: &str) -> Result<Option<Image>, ImageError> {
-        let has = |layer: &manifest::Layer| self.0.layers.has(layer) || self.0.content.has(&layer.blob);
+        let has = |layer: &manifest::Layer| self.inner.layers.has(layer) || self.inner.content.has(&layer.blob);
         match self.find(lease, reference) {
             Ok(found) => Ok(found.filter(|image| image.layers.iter().all(has))),
             Err(error @ (ImageError::File { .. } | ImageError::Mismatch { .. } | ImageError::Malformed { .. })) => {
@@ -188,7 +180,8 @@ impl ImageStore {
 
     async fn import_leased(&self, path: &Path, name: Option<&str>) -> Result<Vec<String>, ImageError> {
         let _lease = self.lease().await;
-        let (content, from) = (self.0.content.clone(), path.to_owned());
+        let content = self.inner.content.clone();
+        let from = path.to_owned();
         let found = blocking(move || import::import(&content, &from)).await?;
         if name.is_some() && found.len() != 1 {
             let why = format!("it contains {} images, but a name can be given for only one", found.len());
@@ -209,10 +202,10 @@ impl ImageStore {
         given: Option<&str>,
         found: ImportedImage,
     ) -> Result<(String, Named, Digest), ImageError> {
-        let image = manifest::read(&self.0.content, &found.manifest)?;
-        let named = Named::new(found.manifest, found.index, Origin::Local, (self.0.clock)());
+        let image = manifest::read(&self.inner.content, &found.manifest)?;
+        let named = Named::new(found.manifest, found.index, Origin::Local, (self.inner.clock)());
         let name = references::parse(&given.map(str::to_owned).or(found.name).unwrap_or_else(|| named.placeholder()))?;
-        if let Some(lacking) = image.layers.iter().find(|layer| !self.0.content.has(&layer.blob)) {
+        if let Some(lacking) = image.layers.iter().find(|layer| !self.inner.content.has(&layer.blob)) {
             let why = format!("layer {} is missing", lacking.blob);
             return Err(ImageError::NotAnImage { path: path.to_owned(), why });
         }
@@ -227,11 +220,13 @@ impl ImageStore {
     /// A layer is corrupt or escapes its root, or the disk is full.
     pub async fn unpack(&self, _lease: &Lease, image: &Image) -> Result<(), ImageError> {
         for (position, layer) in image.layers.iter().enumerate() {
-            let _guard = self.0.busy.lock(format!("unpack {}", layer.chain)).await;
-            if self.0.layers.has(layer) {
+            let _guard = self.inner.busy.lock(format!("unpack {}", layer.chain)).await;
+            if self.inner.layers.has(layer) {
                 continue;
             }
-            let (inner, layer, below) = (self.0.clone(), layer.clone(), image.layers[..position].to_vec());
+            let inner = self.inner.clone();
+            let layer = layer.clone();
+            let below = image.layers[..position].to_vec();
             blocking(move || inner.layers.unpack(&inner.content, &layer, &below, inner.options.layer_limit)).await?;
         }
         Ok(())
@@ -241,7 +236,7 @@ impl ImageStore {
     #[must_use]
     pub fn lower(&self, image: &Image) -> (&Path, Vec<String>) {
         let names = image.layers.iter().rev().map(|layer| Layers::name(layer).to_owned());
-        (self.0.layers.root(), names.collect())
+        (self.inner.layers.root(), names.collect())
     }
 
     /// Tags a local image. An existing tag moves to it.
@@ -250,14 +245,15 @@ impl ImageStore {
     /// The image does not exist, or `name` is invalid or has a digest.
     pub async fn tag(&self, reference: &str, name: &str) -> Result<(), ImageError> {
         let _lease = self.lease().await;
-        let (from, to) = (references::parse(reference)?, references::parse(name)?);
+        let from = references::parse(reference)?;
+        let to = references::parse(name)?;
         if to.digest().is_some() {
             return Err(ImageError::Unsupported { what: "a digest in the name of an image", found: name.to_owned() });
         }
         let mut references = self.references();
         let unknown = || ImageError::Unknown { reference: reference.to_owned() };
         let named = references.find(&from).map(|(_, named)| named.clone()).ok_or_else(unknown)?;
-        references.put(to.whole(), Named::new(named.manifest, named.index, Origin::Local, (self.0.clock)()))
+        references.put(to.whole(), Named::new(named.manifest, named.index, Origin::Local, (self.inner.clock)()))
     }
 
     /// Unpacks an image, and adds a name that may have any digest: an archive lacks the one that a service has pinned.
@@ -266,7 +262,8 @@ impl ImageStore {
     /// # Errors
     /// There is no such image, or it cannot be unpacked.
     pub async fn adopt(&self, reference: &str, name: &str, pulled: Option<Digest>) -> Result<(), ImageError> {
-        let (lease, unknown) = (self.lease().await, || ImageError::Unknown { reference: reference.to_owned() });
+        let lease = self.lease().await;
+        let unknown = || ImageError::Unknown { reference: reference.to_owned() };
         let from = references::parse(reference)?;
         let named = self.references().find(&from).map(|(_, named)| named.clone()).ok_or_else(unknown)?;
         self.unpack(&lease, &self.by_manifest(&lease, &named.manifest)?).await?;
@@ -276,7 +273,7 @@ impl ImageStore {
         }
         let origin = if pulled.is_some() { Origin::Registry } else { Origin::Local };
         let index = pulled.or(named.index).filter(|index| *index != named.manifest);
-        let named = Named::new(named.manifest, index, origin, (self.0.clock)());
+        let named = Named::new(named.manifest, index, origin, (self.inner.clock)());
         self.references().put(references::parse(name)?.whole(), named)
     }
 
@@ -288,14 +285,15 @@ impl ImageStore {
         let parsed = references::parse(reference)?;
         let _exclusive =
             self.try_gc_lock().await.ok_or_else(|| ImageError::Busy { reference: reference.to_owned() })?;
-        let used = (self.0.used)();
+        let used = (self.inner.used)();
         let unknown = || ImageError::Unknown { reference: reference.to_owned() };
         let (name, manifest) = {
             let references = self.references();
             let (name, named) = references.find(&parsed).ok_or_else(unknown)?;
             let last = references.iter().filter(|(_, other)| other.manifest == named.manifest).count() == 1;
             if let Some(container) = used.manifests.get(&named.manifest).filter(|_| last) {
-                let (reference, container) = (reference.to_owned(), container.clone());
+                let reference = reference.to_owned();
+                let container = container.clone();
                 return Err(ImageError::InUse { reference, container });
             }
             (name.to_owned(), named.manifest.clone())
@@ -308,8 +306,8 @@ impl ImageStore {
     /// Removes the content of a failed import. If a lease is held, leaves it to the next collection, because the holder's
     /// content is unreferenced too.
     async fn sweep_if_idle(&self) {
-        let Ok(_exclusive) = self.0.gc_lock.try_write() else { return };
-        if let Err(error) = self.sweep((self.0.used)()).await {
+        let Ok(_exclusive) = self.inner.gc_lock.try_write() else { return };
+        if let Err(error) = self.sweep((self.inner.used)()).await {
             tracing::warn!(error = chain(&error), "image store: failed to clean up after a failed import");
         }
     }
@@ -317,7 +315,7 @@ impl ImageStore {
     /// Polls for the garbage collection lock. Queueing for it would make new leases wait for the slowest pull.
     async fn try_gc_lock(&self) -> Option<RwLockWriteGuard<'_, ()>> {
         for _ in 0..MAX_ATTEMPTS {
-            if let Ok(alone) = self.0.gc_lock.try_write() {
+            if let Ok(alone) = self.inner.gc_lock.try_write() {
                 return Some(alone);
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -326,7 +324,7 @@ impl ImageStore {
     }
 
     async fn sweep(&self, used: InUse) -> Result<(), ImageError> {
-        let inner = self.0.clone();
+        let inner = self.inner.clone();
         let swept = blocking(move || inner.sweep(&used)).await;
         self.references().flush();
         swept
@@ -341,14 +339,14 @@ impl ImageStore {
         // A digest also finds an image of another repository, which then needs this name too.
         let whole = parsed.whole();
         let name = if references::repository(&name) == references::repository(&whole) { name } else { whole };
-        named.used = (self.0.clock)();
+        named.used = (self.inner.clock)();
         if let Err(error) = references.put(name, named) {
             tracing::warn!(error = chain(&error), reference, "image store: failed to record the last use of an image");
         }
     }
 
     fn references(&self) -> MutexGuard<'_, References> {
-        self.0.references.lock()
+        self.inner.references.lock()
     }
 }
 

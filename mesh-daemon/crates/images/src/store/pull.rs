@@ -46,7 +46,7 @@ impl ImageStore {
         let all: Vec<_> =
             self.references().iter().map(|(name, named)| (name.to_owned(), named.manifest.clone())).collect();
         let has_id =
-            |digest: &_| manifest::read(&self.0.content, digest).is_ok_and(|image| image.id.hex().starts_with(hex));
+            |digest: &_| manifest::read(&self.inner.content, digest).is_ok_and(|image| image.id.hex().starts_with(hex));
         all.into_iter().find(|(_, digest)| has_id(digest)).map(|(name, _)| name)
     }
 
@@ -58,11 +58,11 @@ impl ImageStore {
             return;
         }
         let has_moved = async {
-            let remote = self.0.registries.resolve(&parsed, credentials).await;
+            let remote = self.inner.registries.resolve(&parsed, credentials).await;
             remote.map(|remote| local().is_none_or(|named| *named.digest() != remote))
         };
         let pull = async { self.pull(&self.lease().await, reference, credentials).await.map(drop) };
-        self.0.tag_checks.refresh(&parsed, credentials, Box::pin(has_moved), Box::pin(pull)).await;
+        self.inner.tag_checks.refresh(&parsed, credentials, Box::pin(has_moved), Box::pin(pull)).await;
     }
 
     /// Pulls an image, skipping blobs that are already stored.
@@ -74,7 +74,7 @@ impl ImageStore {
         let _guard = self.lock_pull(&parsed).await;
         if parsed.digest().is_some()
             && let Some(image) = self.find_intact(lease, reference)?
-            && image.layers.iter().all(|layer| self.0.content.has(&layer.blob))
+            && image.layers.iter().all(|layer| self.inner.content.has(&layer.blob))
         {
             self.touch(reference);
             return Ok(image);
@@ -87,7 +87,8 @@ impl ImageStore {
     /// # Errors
     /// The source fails or sends wrong content, or the disk is full.
     pub async fn fetch(&self, reference: &str, source: &dyn BlobSource) -> Result<(), ImageError> {
-        let (parsed, lease) = (references::parse(reference)?, self.lease().await);
+        let parsed = references::parse(reference)?;
+        let lease = self.lease().await;
         let _guard = self.lock_pull(&parsed).await;
         if self.find_intact(&lease, reference)?.is_some() {
             self.touch(reference);
@@ -95,20 +96,22 @@ impl ImageStore {
         }
         let top: Digest = parsed.digest().unwrap_or_default().parse()?;
         let Layout { manifest, documents, layers, .. } = layout(source, &top).await?;
-        let (content, digest) = (self.0.content.clone(), manifest.clone());
+        let content = self.inner.content.clone();
+        let digest = manifest.clone();
         let read = move || {
             documents.iter().try_for_each(|(_, bytes)| content.ingest(&mut bytes.as_slice(), None).map(drop))?;
             manifest::read(&content, &digest)
         };
         for (layer, (_, size)) in blocking(read).await?.layers.iter().zip(layers) {
-            let _guard = self.0.busy.lock(format!("fetch {}", layer.blob)).await;
-            if !self.0.layers.has(layer) && !self.0.content.has(&layer.blob) {
-                blob_source::fetch(self.0.content.clone(), source, &layer.blob, size).await?;
+            let _guard = self.inner.busy.lock(format!("fetch {}", layer.blob)).await;
+            if !self.inner.layers.has(layer) && !self.inner.content.has(&layer.blob) {
+                blob_source::fetch(self.inner.content.clone(), source, &layer.blob, size).await?;
             }
         }
         let index = Some(top).filter(|top| *top != manifest);
         // The managers can give it back, as a registry can.
-        let (store, named) = (self.clone(), Named::new(manifest, index, Origin::Registry, (self.0.clock)()));
+        let store = self.clone();
+        let named = Named::new(manifest, index, Origin::Registry, (self.inner.clock)());
         blocking(move || {
             let _lease = lease;
             store.references().put(parsed.whole(), named)
@@ -125,7 +128,7 @@ impl ImageStore {
         let origin = self.references().find(&parsed).map(|(_, named)| named.origin());
         let is_own = origin.is_some_and(|origin| is_local_build(&parsed, origin));
         let timeout = if is_own { ConnectTimeout::Least } else { ConnectTimeout::Long };
-        self.0.registries.describe(&parsed, credentials, timeout).await
+        self.inner.registries.describe(&parsed, credentials, timeout).await
     }
 
     /// Checks credentials against a registry (`HOST` or `HOST:PORT`). Returns the identity token to store in place of the
@@ -134,21 +137,24 @@ impl ImageStore {
     /// # Errors
     /// The registry is unreachable or rejects the credentials.
     pub async fn login(&self, registry: &str, credentials: &Credentials) -> Result<Option<String>, ImageError> {
-        self.0.registries.login(registry, credentials).await
+        self.inner.registries.login(registry, credentials).await
     }
 
     async fn lock_pull(&self, reference: &Reference) -> LockGuard {
-        self.0.busy.lock(format!("pull {reference}")).await
+        self.inner.busy.lock(format!("pull {reference}")).await
     }
 
     async fn download(&self, reference: &Reference, credentials: &Credentials) -> Result<Image, ImageError> {
-        let (manifest, index) = Box::pin(self.0.registries.pull(&self.0.content, reference, credentials)).await?;
+        let (manifest, index) =
+            Box::pin(self.inner.registries.pull(&self.inner.content, reference, credentials)).await?;
         // A lease of the thread's own protects the content even if the caller is cancelled.
-        let (store, name, lease) = (self.clone(), reference.whole(), self.lease().await);
+        let store = self.clone();
+        let name = reference.whole();
+        let lease = self.lease().await;
         let record = move || {
             let _lease = lease;
-            let image = manifest::read(&store.0.content, &manifest)?;
-            store.references().put(name, Named::new(manifest, index, Origin::Registry, (store.0.clock)()))?;
+            let image = manifest::read(&store.inner.content, &manifest)?;
+            store.references().put(name, Named::new(manifest, index, Origin::Registry, (store.inner.clock)()))?;
             Ok(image)
         };
         blocking(record).await
