@@ -112,7 +112,8 @@ impl<R: Read> TarReader<R> {
     /// # Errors
     /// The source fails, or the archive is truncated or malformed.
     pub fn next_entry(&mut self) -> io::Result<Option<TarEntry>> {
-        let (mut records, mut budget) = (Records::new(), MAX_EXTENSION_BYTES);
+        let mut records = Records::new();
+        let mut budget = MAX_EXTENSION_BYTES;
         while let Some(header) = self.next_header()? {
             let long_name = match header.entry_type() {
                 EntryType::GNULongName => Some("path"),
@@ -175,17 +176,20 @@ impl<R: Read> TarReader<R> {
     fn read_sparse_map(&mut self, header: &Header, stored: u64) -> io::Result<u64> {
         let malformed = || invalid("malformed sparse file map");
         let gnu = header.as_gnu().ok_or_else(malformed)?;
-        let (mut extents, mut end) = (VecDeque::new(), 0);
+        let mut extents = VecDeque::new();
+        let mut end = 0;
         let mut add = |blocks: &[GnuSparseHeader]| {
             for block in blocks.iter().filter(|block| !block.is_empty()) {
-                let (offset, data) = (block.offset()?, block.length()?);
+                let offset = block.offset()?;
+                let data = block.length()?;
                 extents.push_back(Extent { hole: offset.checked_sub(end).ok_or_else(malformed)?, data });
                 end = offset.checked_add(data).ok_or_else(malformed)?;
             }
             io::Result::Ok(())
         };
         add(&gnu.sparse)?;
-        let (mut has_more, mut budget) = (gnu.is_extended(), MAX_EXTENSION_BYTES);
+        let mut has_more = gnu.is_extended();
+        let mut budget = MAX_EXTENSION_BYTES;
         while has_more {
             budget = budget.checked_sub(BLOCK_BYTES).ok_or_else(too_large)?;
             let mut more = GnuExtSparseHeader::new();
