@@ -1,6 +1,6 @@
 //! Which source NAT port a new flow gets, and how long it keeps it. See docs/design/source-nat.md.
 //!
-//! All that is known of a port towards one peer is in one record, the [`Holder`]. It stays until the peer has forgotten the flow, and
+//! All that is known of a port towards one peer is in one record, the [`SourcePortOwner`]. It stays until the peer has forgotten the flow, and
 //! alone decides who may have the port next and who gets the peer's packets. `tests/datapath/snat_histories.rs` checks that.
 //!
 //! ```text
@@ -60,7 +60,7 @@ pub mod rank {
 
 /// The flow that has last had a port to a peer: what its external entry says.
 #[derive(Clone, Copy, Debug)]
-pub struct Holder {
+pub struct SourcePortOwner {
     /// The protocol.
     pub proto: u8,
     /// Bits of [`state`].
@@ -88,7 +88,7 @@ pub enum Recipient {
     Host,
 }
 
-/// How a new flow is related to a [`Holder`].
+/// How a new flow is related to a [`SourcePortOwner`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kinship {
     /// It has the same task, address and port.
@@ -133,7 +133,7 @@ impl Census {
     }
 }
 
-impl Holder {
+impl SourcePortOwner {
     #[inline(always)]
     const fn has_timed_out(&self) -> bool {
         self.idle
@@ -359,8 +359,8 @@ mod tests {
     const EARLIER: u32 = Stamp::TIME;
 
     /// A connection, or a stream of datagrams.
-    fn holder(proto: u8, state: u8, idle: u32) -> Holder {
-        Holder { proto, state, idle, stamp: Stamp(if proto == TCP { 0 } else { STREAM_REPLIES }) }
+    fn holder(proto: u8, state: u8, idle: u32) -> SourcePortOwner {
+        SourcePortOwner { proto, state, idle, stamp: Stamp(if proto == TCP { 0 } else { STREAM_REPLIES }) }
     }
 
     #[test]
@@ -391,7 +391,7 @@ mod tests {
             (5, OtherTask, LAST_RESORT),
             (119, SparedTask, TAKEN),
         ] {
-            let holder = Holder { stamp: Stamp::REQUEST, ..holder(UDP, 0, idle) };
+            let holder = SourcePortOwner { stamp: Stamp::REQUEST, ..holder(UDP, 0, idle) };
             assert_eq!(holder.rank(kinship, Stamp::REQUEST), expected, "{holder:?} {kinship:?}");
         }
     }
@@ -415,7 +415,7 @@ mod tests {
             assert_eq!(holder.recipient(flags), expected, "{holder:?} {flags}");
         }
         let again = holder(UDP, OPEN, 1).stamp_after_request();
-        let recipient = |stamp| Holder { stamp, ..holder(UDP, OPEN, 0) }.recipient(0);
+        let recipient = |stamp| SourcePortOwner { stamp, ..holder(UDP, OPEN, 0) }.recipient(0);
         assert_eq!([again, again.answered()].map(recipient), [Recipient::Owner, Recipient::BoundSocket]);
     }
 

@@ -18,7 +18,7 @@ use mesh_common::header::{Ports, TcpHeader, proto, tcp_flag};
 use mesh_common::node::{LOOPBACK, UNUSABLE_PORT};
 use mesh_common::parse::Bytes as _;
 use mesh_common::route::{Route, scope};
-use mesh_common::snat::{self, Census, Holder, Kinship, Recipient, Stamp, rank};
+use mesh_common::snat::{self, Census, Kinship, Recipient, SourcePortOwner, Stamp, rank};
 
 use super::flow_set::{FlowEntry, FlowSetRef};
 use super::sockets;
@@ -216,9 +216,9 @@ fn rank_port(headers: &Headers, flow: &FlowEntry, search: &mut PortSearch, tried
 }
 
 #[inline(always)]
-fn holder(external: &Flow) -> Holder {
+fn holder(external: &Flow) -> SourcePortOwner {
     let idle = bpf::seconds_since(external.last_seen);
-    Holder { proto: external.proto, state: external.state, idle, stamp: Stamp(external.backend) }
+    SourcePortOwner { proto: external.proto, state: external.state, idle, stamp: Stamp(external.backend) }
 }
 
 #[inline(always)]
@@ -333,7 +333,7 @@ fn refresh_external(headers: &Headers, flow: &FlowEntry, peer: &Addr) -> bool {
 #[inline(always)]
 fn record(set: FlowSetRef, way: usize, external: &FlowEntry, bits: u8) {
     conntrack::refresh(&set, way, external, bits);
-    if let seconds @ 1.. = Holder::linger_seconds(set.peek(way).proto, bits) {
+    if let seconds @ 1.. = SourcePortOwner::linger_seconds(set.peek(way).proto, bits) {
         set.linger(way, bpf::ticks(seconds));
     }
 }

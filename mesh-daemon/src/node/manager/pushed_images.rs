@@ -40,7 +40,7 @@ pub(crate) struct Minority {
 }
 
 /// Another manager, or this one.
-struct Holder {
+struct ManagerContact {
     node: NodeId,
     name: String,
     address: String,
@@ -87,12 +87,12 @@ impl BlobReplica {
 
     async fn until_majority(
         &self,
-        managers: Vec<Holder>,
+        managers: Vec<ManagerContact>,
         digests: Vec<String>,
         is_enough: fn(&RpcError) -> bool,
     ) -> Result<(), Minority> {
         let mut tally = Minority { stored: 0, managers: managers.len(), failures: Vec::new() };
-        let ask = |manager: Holder| {
+        let ask = |manager: ManagerContact| {
             let (link, digests) = (self.remotes.dedicated_link(&manager.address), digests.clone());
             async move { (manager.name, async { link?.replicate(digests).await }.await) }
         };
@@ -109,10 +109,10 @@ impl BlobReplica {
         Err(tally)
     }
 
-    fn managers(&self) -> Vec<Holder> {
+    fn managers(&self) -> Vec<ManagerContact> {
         let view = self.store.view();
         let holders = view.nodes().iter().filter_map(|node| {
-            Some(Holder {
+            Some(ManagerContact {
                 node: node.id,
                 name: node.name().to_owned(),
                 address: node.manager.as_ref()?.addr.to_string(),
