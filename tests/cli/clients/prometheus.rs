@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use harness::swarm::Served;
-use mesh_daemon::api::metrics;
+use mesh_daemon::api::{metrics, types};
 use mesh_daemon::model::node::Role;
 use serde_json::{Value, json};
 
@@ -162,7 +162,7 @@ fn prometheus_reads_the_metrics_and_nothing_else_is_served_there() {
     let counts = metrics::Counts {
         drops: vec![("NoBackend", 7)],
         counters: vec![("Forwarded", 8)],
-        services: [("web".to_owned(), metrics::ServiceCounts { packets: 9, ..Default::default() })].into(),
+        services: [("web".to_owned(), types::ServiceCounts { packets: 9, ..Default::default() })].into(),
         map_usage: vec![("FLOWS", 10, 1000)],
         dns_queries: vec![("refused", 11)],
         flows: vec![(["web", "db", "tcp", "5432", "connected"].map(String::from), 12)],

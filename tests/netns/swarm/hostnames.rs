@@ -48,7 +48,7 @@ fn a_renamed_host_keeps_its_tasks_and_its_former_name_for_as_long_as_a_service_u
     docker(&nodes, 0, "service scale -d db=0");
     nodes.until_running(0, "db", 0).unwrap();
     docker(&nodes, 1, "container prune -f");
-    docker(&nodes, 1, "volume prune -af");
+    docker(&nodes, 1, "volume prune -f");
     assert_eq!(docker(&nodes, 1, "volume ls -q"), "db-node2");
 
     docker(&nodes, 0, "service rm db rest");

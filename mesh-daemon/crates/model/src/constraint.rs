@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use mesh_base::cidr::Cidr;
 
 use crate::node::{Node, Role};
+use crate::resources::Placement;
 
 /// A condition that a node must meet.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,7 +75,7 @@ impl Constraint {
     }
 
     /// Whether it asks for the host of this name, or for any other.
-    pub(crate) fn is_about_host(&self, name: &str) -> bool {
+    fn is_about_host(&self, name: &str) -> bool {
         self.key.eq_ignore_ascii_case("node.hostname") && self.value.eq_ignore_ascii_case(name)
     }
 
@@ -152,4 +153,15 @@ fn is_key(text: &str) -> bool {
 
 fn is_value_char(char: char) -> bool {
     char.is_ascii_alphanumeric() || char.is_ascii_whitespace() || ":-_.*()?+[]\\^$|/".contains(char)
+}
+
+impl Placement {
+    /// Whether a constraint asks for the host of this name, or for any other.
+    #[must_use]
+    pub fn names_host(&self, hostname: &str) -> bool {
+        self.constraints
+            .iter()
+            .filter_map(|text| Constraint::parse(text).ok())
+            .any(|constraint| constraint.is_about_host(hostname))
+    }
 }

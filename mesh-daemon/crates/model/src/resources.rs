@@ -2,8 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::constraint::Constraint;
-
 /// An amount of node resources.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -100,17 +98,6 @@ pub struct Placement {
     pub max_replicas: u64,
     /// The supported platforms. Empty: all.
     pub platforms: Vec<Platform>,
-}
-
-impl Placement {
-    /// Whether a constraint asks for the host of this name, or for any other.
-    #[must_use]
-    pub fn names_host(&self, hostname: &str) -> bool {
-        self.constraints
-            .iter()
-            .filter_map(|text| Constraint::parse(text).ok())
-            .any(|constraint| constraint.is_about_host(hostname))
-    }
 }
 
 /// A placement preference.

@@ -7,6 +7,8 @@ mod channel;
 mod evidence;
 pub mod logs;
 mod questions;
+#[cfg(test)]
+mod tests;
 pub mod v0_4;
 mod volumes;
 
