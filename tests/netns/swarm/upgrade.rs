@@ -260,6 +260,11 @@ fn a_database_stays_through_an_upgrade_and_can_be_moved_after_it() {
     let is_stored = |nodes: &Nodes| Ok(nodes.ask(0, "/mesh/volumes?recorded=1")?.to_string().contains("\"bound\""));
     nodes.until("its home is known", is_stored).unwrap();
     assert_eq!(identities(&nodes, 0, "db").0, before);
+    // Its log is in a directory of the host, which counts as data too.
+    let names_label =
+        |nodes: &Nodes| Ok(moves(nodes).is_err_and(|error| format!("{error:#}").contains("mesh.volumes=move")));
+    nodes.until("the move is refused", names_label).unwrap();
+    docker(&nodes, "service update -d --label-add mesh.volumes=move db");
     nodes.until("it has moved", |nodes| moves(nodes).map(|_| true)).unwrap();
     assert_log(&nodes, &out, "start end start");
     let data = PathBuf::from(docker(&nodes, "volume inspect -f {{.Mountpoint}} data"));

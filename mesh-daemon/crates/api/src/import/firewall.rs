@@ -140,6 +140,8 @@ fn matches(conditions: &str, packet: &Packet<'_>) -> Match {
             "--ctstate" | "--state" => sure(value.contains("NEW") || value.contains("DNAT")),
             "--dst-type" => sure(value.contains("LOCAL")),
             "-s" | "--match-set" if packet.way == Way::Local && !value.ends_with("/0") => sure(false),
+            // ufw drops the IPv6 routing header that RFC 5095 has deprecated, and no client sends one.
+            "--rt-type" => sure(false),
             "--ctorigdstport" => sure(has(&packet.published)),
             "--dport" | "--dports" if packet.targets.iter().all(|it| has(it) == has(&packet.published)) => {
                 sure(has(&packet.published))
@@ -241,6 +243,7 @@ mod tests {
             ("filter", ":INPUT DROP [0:0];-A INPUT -s 10.0.0.0/8 -j ACCEPT", CLOSED),
             ("filter", ":INPUT DROP [0:0];-A INPUT -p tcp -m multiport --dports 80,8080 -j ACCEPT", OPEN),
             ("filter", "-A INPUT ! -s 10.0.0.0/8 -j DROP", CLOSED),
+            ("filter", "-A INPUT -m rt --rt-type 0 -j DROP", OPEN),
             ("raw", "-A PREROUTING -d 172.18.0.2/32 ! -i docker_gwbridge -j DROP", OPEN),
             ("raw", "-A PREROUTING -m set --match-set banned src -j DROP", OPEN),
             ("raw", "-A PREROUTING -p tcp -j DROP", CLOSED),
