@@ -199,7 +199,7 @@ pub(super) fn lanes(layers: &[Layer], scope: Scope) -> Vec<Vec<Layer>> {
     for &layer in layers {
         let lane = match layer {
             Layer::Unit | Layer::Cluster => 1,
-            // At the end of a lane, the emulator would leave a core idle. Daemons in it would starve beside others.
+            // At the end of a lane, the emulator would leave a core idle.
             Layer::Kernels if scope == Scope::Selection => 2,
             Layer::Datapath | Layer::Netns | Layer::Cli | Layer::Kernels => 0,
         };
@@ -234,7 +234,9 @@ fn under(machine: &[&str], telling: &[SmokeTests], passed: &[String]) -> Vec<Com
     let xtask = workspace::target().join("debug/xtask");
     let xtask = xtask.to_string_lossy().into_owned();
     let command = |(target, telling): &SmokeTests| {
-        let (runner, what) = ([&[NICE, &xtask, "kernel"], machine].concat(), ["--test", target]);
+        // Daemons have deadlines, which they miss in an emulator that yields to all other tests.
+        let priority: &[&str] = if *target == "netns" { &[] } else { &[NICE] };
+        let (runner, what) = ([priority, &[&xtask, "kernel"], machine].concat(), ["--test", target]);
         let mut cargo = if passed.is_empty() { test(&runner, &what, telling) } else { test(&runner, &what, passed) };
         // Those are ignored that this machine's kernel need not be able to run.
         cargo.arg("--include-ignored");
