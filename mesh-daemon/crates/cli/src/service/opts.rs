@@ -322,15 +322,7 @@ impl ServiceOpts {
             .endpoint_spec
             .get_or_insert_with(|| EndpointSpec { mode: "vip".to_owned(), ..EndpointSpec::default() });
         set(&mut endpoint.mode, self.endpoint_mode.as_ref());
-        for text in &self.publish {
-            for port in ports(text)? {
-                let is_same =
-                    |old: &PortConfig| old.published_port == port.published_port && old.protocol == port.protocol;
-                endpoint.ports.retain(|old| *old != port && (port.published_port == 0 || !is_same(old)));
-                endpoint.ports.push(port);
-            }
-        }
-        Ok(())
+        publish(&mut endpoint.ports, &self.publish)
     }
 
     fn put_placement(&self, spec: &mut ServiceSpec) -> Result<()> {
@@ -413,6 +405,19 @@ impl UpdateFlags<'_> {
         set(&mut config.order, self.order);
         *field = if config == untouched { before } else { Some(config) };
     }
+}
+
+/// Adds ports in place of those that a service has with their numbers. The daemon refuses two new ones with one number.
+fn publish(published: &mut Vec<PortConfig>, texts: &[String]) -> Result<()> {
+    let mut added = Vec::new();
+    for port in texts.iter().map(|text| ports(text)).collect::<Result<Vec<_>>>()?.concat() {
+        let is_same = |old: &PortConfig| old.published_port == port.published_port && old.protocol == port.protocol;
+        published.retain(|old| *old != port && (port.published_port == 0 || !is_same(old)));
+        added.retain(|earlier| *earlier != port);
+        added.push(port);
+    }
+    published.extend(added);
+    Ok(())
 }
 
 /// Parses `--publish`: `8080:80/udp`, `80`, `8000-8010:8000-8010`, or the long syntax.
@@ -557,6 +562,13 @@ fn ports_are_read_in_both_forms() {
     for text in ["", "x", "0:0", "99999:80", "127.0.0.1:80:80", "target=80,foo=1"] {
         assert!(parsed(text).is_err(), "{text}");
     }
+}
+
+#[test]
+fn a_new_port_replaces_a_stored_one_and_never_another_new_one() {
+    let mut published = ports("82:79").unwrap();
+    publish(&mut published, &["82:80", "82:81", "82:81"].map(str::to_owned)).unwrap();
+    assert_eq!(Vec::from_iter(published.iter().map(|port| port.target_port)), [80, 81]);
 }
 
 #[test]
