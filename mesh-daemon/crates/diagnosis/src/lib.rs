@@ -26,7 +26,7 @@ pub use self::denial::Remedy;
 pub use self::service_findings::Examined;
 
 /// `doctor` and `explain` report the drops of so many seconds.
-pub const RECENT_SECONDS: u64 = 60;
+const RECENT_SECONDS: u64 = 60;
 /// How far back the nodes know when they have counted something.
 pub const MAX_SECONDS: u64 = 900;
 /// The reason for which a flow names the nodes that have dropped it. Its port is then the published one.

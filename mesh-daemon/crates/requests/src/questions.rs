@@ -39,7 +39,7 @@ macro_rules! questions {
 
         impl Question {
             /// Answers the question, as JSON.
-            pub async fn encoded_answer(self, answers: &dyn Answers) -> Result<Bytes, RpcError> {
+            pub(crate) async fn encoded_answer(self, answers: &dyn Answers) -> Result<Bytes, RpcError> {
                 match self {
                     $(Self::$variant $(($argument))? => encode(&answers.$method($($argument)?).await?),)*
                 }
