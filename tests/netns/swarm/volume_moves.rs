@@ -257,7 +257,8 @@ fn a_host_is_not_retired_while_a_service_has_data_on_it() {
     docker(&nodes, "node update --availability pause node1");
     create(&nodes, "db", &format!("--mount type=bind,src={},dst=/data", directory.display()));
     create(&nodes, "agent", "--mode global --mount src=positions,dst=/data");
-    let script = "trap 'echo keys >/data/dump; exit' TERM; sleep 999 & wait";
+    // Its successor is prepared on the other node before it writes.
+    let script = "trap 'sleep 3; echo keys >/data/dump; exit' TERM; sleep 999 & wait";
     let line = "service create -d -q --no-resolve-image --name redis --entrypoint sh --mount src=keys,dst=/data";
     nodes.docker(0, &Vec::from_iter(line.split(' ').chain([IMAGE, "-c", script]))).unwrap();
     ["db", "agent", "redis"].into_iter().for_each(|service| assert_eq!(node_of(&nodes, service), "node2"));

@@ -108,17 +108,22 @@ impl Registry {
                 if node.id == it.from { "has it already" } else { "is drained or paused" }
             ));
         }
+        let moving = self.slots(it);
         for volume in it.volumes.iter().filter_map(|source| self.on(node.id, source)) {
             let has_data = |claim: &&Claim| {
                 let slot = self.claimant(volume, claim);
                 slot.is_some_and(|slot| slot.source(&volume.source).is_some_and(|source| slot.has_data(source, claim)))
             };
-            if let Some(claim) = volume.claims.iter().find(has_data) {
+            // A successor that was sent there before the first files came has never started. The node itself refuses if it has files.
+            let is_unused = |claim: &Claim| {
+                claim.state == ClaimState::Assigned && moving.iter().any(|slot| slot.user.is_alike(&claim.user))
+            };
+            if let Some(claim) = volume.claims.iter().filter(|claim| !is_unused(claim)).find(has_data) {
                 let (source, Use { service, slot, .. }) = (&volume.source, &claim.user);
                 return Err(format!("node {name} has a volume {source} of its own, which {service}.{slot} uses"));
             }
         }
-        match self.slots(it).iter().find(|slot| !slot.allows(node)) {
+        match moving.iter().find(|slot| !slot.allows(node)) {
             Some(Slot { user, constraints, .. }) => Err(format!(
                 "the constraints of service {} exclude node {name} ({}): let them allow both nodes, which restarts no task",
                 user.service,
