@@ -10,6 +10,7 @@ use harness::nodes::Nodes;
 use harness::workstation::{Workstation, noise};
 use harness::{Plan, Testbed, Transport, image};
 
+use crate::goal::{self, Goal};
 use crate::{Effort, stats};
 
 const NODES: u8 = 3;
@@ -106,14 +107,16 @@ pub(crate) fn run(effort: Effort) -> Result<String> {
         theirs.take(&laptop, &swarm[0].socket(), || lines.into_iter().try_for_each(run)).context("Swarm")?;
     }
     let rows = [
-        "a change runs on all nodes, s",
-        "it leaves the client, MB",
-        "the first deployment, s",
-        "that leaves the client, MB",
+        ("a change runs on all nodes, s", 0.35),
+        ("it leaves the client, MB", 1.1),
+        ("the first deployment, s", 0.9),
+        ("that leaves the client, MB", 1.1),
     ];
-    let mut text = "| what | registry and Swarm | mesh | ratio |\n|---|---|---|---|\n".to_owned();
-    for (what, (theirs, ours)) in rows.into_iter().zip(theirs.summary().into_iter().zip(ours.summary())) {
-        text += &format!("| {what} | {theirs:.2} | {ours:.2} | {:.2} |\n", ours / theirs);
+    let mut text = "| what | registry and Swarm | mesh | ratio | goal | |\n|---|---|---|---|---|---|\n".to_owned();
+    for ((what, max_ratio), (theirs, ours)) in rows.into_iter().zip(theirs.summary().into_iter().zip(ours.summary())) {
+        let ratio = ours / theirs;
+        let verdict = goal::cells(&[Goal::AtMost(max_ratio).judge("ratio", ratio)]);
+        text += &format!("| {what} | {theirs:.2} | {ours:.2} | {ratio:.2} | {verdict} |\n");
     }
     let [idle, after] = [idle, manager.resident()?].map(|kibibytes| kibibytes / 1024);
     Ok(format!("{text}\nThe manager's resident memory is {idle} MiB before, and {after} MiB afterwards.\n"))

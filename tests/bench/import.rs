@@ -8,11 +8,13 @@ use harness::docker_swarm::DockerSwarm;
 use harness::postgres::IMAGE;
 use harness::workstation::noise;
 
+use crate::goal::{self, Goal};
 use crate::{Effort, is_wanted};
 
 /// Each with the megabytes of a file, and the small files, beside the database.
 const VOLUMES: [(&str, usize, u64); 2] = [("40 MB", 0, 0), ("2 GB and 50,000 files", 2000, 50_000)];
-const SERVICES: [usize; 2] = [10, 100];
+/// Each with the goal for the seconds of the move, and of the undo.
+const SERVICES: [(usize, f64); 2] = [(10, 15.0), (100, 65.0)];
 const TIMEOUT: Duration = Duration::from_mins(20);
 
 /// The seconds of a command, and those without a commit.
@@ -26,7 +28,7 @@ fn measure(swarm: &DockerSwarm, action: impl FnOnce() -> Result<()>) -> Result<[
 fn outages(effort: Effort) -> Result<String> {
     let swarm = DockerSwarm::start(3, 1)?;
     swarm.deploy_shop()?;
-    let mut text = "| volume | import, s | its outage, s | undo, s | its outage, s | outage of a restart under Docker, s |\n|---|---|---|---|---|---|\n".to_owned();
+    let mut text = "| volume | import, s | its outage, s | undo, s | its outage, s | outage of a restart under Docker, s | goal | |\n|---|---|---|---|---|---|---|---|\n".to_owned();
     for (name, megabytes, files) in VOLUMES.into_iter().take(effort.of(2, 1)).filter(|it| is_wanted(it.0)) {
         let mut places = swarm.engines.iter().map(|it| it.root().join("volumes/shop_data/_data"));
         let (folder, content) = (places.find(|it| it.is_dir()).context("no volume")?.join("files"), noise(1_000_000)?);
@@ -36,13 +38,18 @@ fn outages(effort: Effort) -> Result<String> {
         let [import, down] = measure(&swarm, || swarm.import("--yes")?.run().map(drop))?;
         let [undo, down_again] = measure(&swarm, || swarm.import("--undo --yes")?.run().map(drop))?;
         let [_, restart] = measure(&swarm, || swarm.docker(0, "service update -q --force shop_db").map(drop))?;
-        text += &format!("| {name} | {import:.1} | {down:.1} | {undo:.1} | {down_again:.1} | {restart:.1} |\n");
+        let verdict = goal::cells(&[
+            Goal::AtMost(20.0).judge("import", import),
+            Goal::AtMost(5.0).judge("outages", down.max(down_again)),
+        ]);
+        text +=
+            &format!("| {name} | {import:.1} | {down:.1} | {undo:.1} | {down_again:.1} | {restart:.1} | {verdict} |\n");
     }
     Ok(text)
 }
 
 /// Stacks of five services, each stack in a network of its own.
-fn many(count: usize) -> Result<String> {
+fn many(count: usize, limit: Goal) -> Result<String> {
     let swarm = DockerSwarm::start(3, 1)?;
     for at in 0..count {
         let stack = format!("stack{}", at / 5);
@@ -64,14 +71,18 @@ fn many(count: usize) -> Result<String> {
     let moved = begun.elapsed();
     swarm.import("--undo --yes")?.run()?;
     let times = [planned, prepared - planned, moved - prepared, begun.elapsed() - moved];
-    Ok(format!("| {count} |{}\n", times.map(|it| format!(" {:.1} |", it.as_secs_f64())).concat()))
+    let [planning, preparation, moving, undo] = times.map(|it| it.as_secs_f64());
+    let verdict = goal::cells(&[limit.judge("move", moving), limit.judge("undo", undo)]);
+    Ok(format!("| {count} | {planning:.1} | {preparation:.1} | {moving:.1} | {undo:.1} | {verdict} |\n"))
 }
 
 pub(crate) fn run(effort: Effort) -> Result<String> {
-    let mut text =
-        outages(effort)? + "\n| services | dry run, s | preparation, s | move, s | undo, s |\n|---|---|---|---|---|\n";
-    for count in SERVICES.into_iter().take(effort.of(2, 1)).filter(|it| is_wanted(&format!("{it} services"))) {
-        text += &many(count)?;
+    let mut text = outages(effort)?
+        + "\n| services | dry run, s | preparation, s | move, s | undo, s | goal | |\n|---|---|---|---|---|---|---|\n";
+    for (count, limit) in
+        SERVICES.into_iter().take(effort.of(2, 1)).filter(|it| is_wanted(&format!("{} services", it.0)))
+    {
+        text += &many(count, Goal::AtMost(limit))?;
     }
     Ok(text)
 }

@@ -1,13 +1,15 @@
 //! mesh-bench: measures the data path, the API and the cluster beside references, in one run on one machine.
 //!
-//! `mesh-bench [katran|datapath|live|net|api|cluster|deploy|volumes|import|scale|fleet|outages|updates|sick]... [--quick | --page FILE]`; `cargo xtask bench` builds and runs it.
+//! `mesh-bench [katran|datapath|live|net|api|commands|cluster|deploy|volumes|import|scale|fleet|outages|updates|sick]... [--quick | --page FILE]`; `cargo xtask bench` builds and runs it.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "it talks to the person who started it")]
 
 mod api;
 mod cluster;
+mod commands;
 mod datapath;
 mod deploy;
 mod fleet;
+mod goal;
 mod import;
 mod live;
 mod machine;
@@ -56,6 +58,7 @@ const PARTS: &[Part] = &[
     ("live", live::run),
     ("net", net::run),
     ("api", api::run),
+    ("commands", commands::run),
     ("cluster", cluster::run),
     ("deploy", deploy::run),
     ("volumes", volumes::run),
@@ -111,14 +114,14 @@ fn run() -> Result<()> {
         if let Some(file) = &file {
             let folder = file.parent().context("a page lies in a folder")?;
             let pictures = plot::draw(folder, name, &section)?;
-            let is_control_plane = !["katran", "datapath", "live", "net"].contains(&name);
+            let target = match name {
+                "katran" | "datapath" | "live" | "net" => file.clone(),
+                "commands" => folder.join("commands.md"),
+                _ => folder.join("control-plane.md"),
+            };
             // The reference balancer is no peer that users have, so the page shows only its chart.
             let section = if name == "datapath" { machine::describe() } else { section };
-            page::put(
-                &if is_control_plane { folder.join("control-plane.md") } else { file.clone() },
-                name,
-                &(section + &pictures),
-            )?;
+            page::put(&target, name, &(section + &pictures))?;
         }
     }
     ensure!(failed.is_empty(), "not measured: {}", failed.join(", "));

@@ -13,11 +13,16 @@ use harness::process::Cmd;
 use harness::workstation::{Workstation, noise};
 use harness::{Plan, Testbed};
 
+use crate::goal::{self, Goal};
 use crate::{Effort, is_wanted};
 
-/// Each with the megabytes of its table, and the small files beside the database.
-const CASES: [(&str, u64, u64); 4] =
-    [("200 MB", 200, 0), ("20,000 files", 1, 20_000), ("2 GB", 2000, 0), ("200,000 files", 1, 200_000)];
+/// Each with the megabytes of its table, the small files beside the database, and the goal for its time to rsync's.
+const CASES: [(&str, u64, u64, f64); 4] = [
+    ("200 MB", 200, 0, 1.0),
+    ("20,000 files", 1, 20_000, 1.0),
+    ("2 GB", 2000, 0, 0.8),
+    ("200,000 files", 1, 200_000, 1.2),
+];
 const FILE_BYTES: u64 = 4096;
 const TIMEOUT: Duration = Duration::from_secs(900);
 
@@ -154,10 +159,10 @@ pub(crate) fn run(effort: Effort) -> Result<String> {
     );
     bench.docker(0, &format!("service create -d -q --no-resolve-image --name db --label mesh.volumes=wait -p 5432:5432 {mounts} {IMAGE} db"))?;
     bench.nodes.until("the database answers", |_| bench.sql(&["select 1"]).run().map(|_| true))?;
-    let mut text = "| volume | rsync, s | mesh, s | ratio | outage with rsync, s | with mesh, s | ratio | of a restart, s | largest daemon, MiB |\n\
-                    |---|---|---|---|---|---|---|---|---|\n"
+    let mut text = "| volume | rsync, s | mesh, s | ratio | outage with rsync, s | with mesh, s | ratio | of a restart, s | largest daemon, MiB | goal | |\n\
+                    |---|---|---|---|---|---|---|---|---|---|---|\n"
         .to_owned();
-    for (name, megabytes, files) in CASES.into_iter().take(effort.of(4, 2)).filter(|it| is_wanted(it.0)) {
+    for (name, megabytes, files, max_ratio) in CASES.into_iter().take(effort.of(4, 2)).filter(|it| is_wanted(it.0)) {
         bench.fill(megabytes, files)?;
         let Figures(_, restart, _) =
             bench.measure(|| bench.stop(1).and(bench.docker(0, "service scale -d db=1").map(drop)))?;
@@ -170,7 +175,11 @@ pub(crate) fn run(effort: Effort) -> Result<String> {
         text += &format!(
             "| {name} | {its_total:.1} | {total:.1} | {of_total:.2} | {its_outage:.2} | {outage:.2} | {of_outage:.2} "
         );
-        text += &format!("| {restart:.2} | {memory} |\n");
+        let verdict = goal::cells(&[
+            Goal::AtMost(max_ratio).judge("ratio", of_total),
+            Goal::AtMost(0.6).judge("ratio of outages", of_outage),
+        ]);
+        text += &format!("| {restart:.2} | {memory} | {verdict} |\n");
     }
     Ok(text)
 }

@@ -30,6 +30,8 @@ mod remote_containers;
 mod schema;
 #[cfg(test)]
 mod stack_order;
+#[cfg(test)]
+mod timed;
 
 use std::path::PathBuf;
 

@@ -33,6 +33,8 @@ enum Part {
     Net,
     /// Docker API latency, compared with Debian's dockerd.
     Api,
+    /// Every command of meshctl and every route of the API, with 10 and with 1,000 services.
+    Commands,
     /// Failure detection and recovery times, and a node's resource usage.
     Cluster,
     /// A small change in a large image, from the build to three nodes, beside a registry and Swarm.
@@ -61,6 +63,7 @@ impl Part {
             Self::Live => "live",
             Self::Net => "net",
             Self::Api => "api",
+            Self::Commands => "commands",
             Self::Cluster => "cluster",
             Self::Deploy => "deploy",
             Self::Volumes => "volumes",

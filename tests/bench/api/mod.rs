@@ -11,6 +11,7 @@ use harness::dockerd::Dockerd;
 use harness::nodes::Nodes;
 use harness::{Netns, Plan, image};
 
+use crate::goal::{self, Goal};
 use crate::{Effort, stats};
 
 const IMAGE: &str = "shell:1";
@@ -21,16 +22,16 @@ const CROWD: usize = 500;
 /// Time for a hundred tasks to run.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// What clients ask most.
-const PATHS: [&str; 8] = [
-    "/_ping",
-    "/v1.41/tasks",
-    "/v1.41/services?status=true",
-    "/v1.41/services/s3",
-    "/v1.41/nodes",
-    "/v1.41/networks",
-    "/v1.41/info",
-    "/v1.41/containers/json",
+/// What clients ask most, each with its goal.
+const PATHS: [(&str, f64); 8] = [
+    ("/_ping", 1.2),
+    ("/v1.41/tasks", 0.5),
+    ("/v1.41/services?status=true", 0.5),
+    ("/v1.41/services/s3", 0.7),
+    ("/v1.41/nodes", 0.7),
+    ("/v1.41/networks", 1.0),
+    ("/v1.41/info", 0.7),
+    ("/v1.41/containers/json", 0.5),
 ];
 
 /// What people type most.
@@ -88,6 +89,8 @@ impl Side {
 /// A row: what was asked, and how long both took.
 struct Row {
     what: String,
+    /// The goal for mesh's median, dockerd's being 1.
+    max_ratio: f64,
     theirs: Vec<Duration>,
     ours: Vec<Duration>,
 }
@@ -96,13 +99,14 @@ impl Row {
     /// So many times, in turns.
     fn of(
         what: impl Into<String>,
+        max_ratio: f64,
         rounds: usize,
         both: [&Side; 2],
         act: impl Fn(&Side) -> Result<Duration>,
     ) -> Result<Self> {
         let what = what.into();
         let [theirs, ours] = both;
-        let mut row = Self { what, theirs: Vec::new(), ours: Vec::new() };
+        let mut row = Self { what, max_ratio, theirs: Vec::new(), ours: Vec::new() };
         for _ in 0..rounds {
             row.theirs.push(act(theirs).with_context(|| format!("dockerd: {}", row.what))?);
             row.ours.push(act(ours).with_context(|| format!("mesh: {}", row.what))?);
@@ -116,8 +120,9 @@ impl Row {
             [stats::median(&ms), stats::percentile(&ms, 99)]
         };
         let ([their_median, their_last], [median, last]) = (figures(&self.theirs), figures(&self.ours));
+        let verdict = goal::cells(&[Goal::AtMost(self.max_ratio).judge("p50", median / their_median)]);
         format!(
-            "| {} | {} | {their_median:.2} | {their_last:.2} | {median:.2} | {last:.2} | {:.2} | {:.2} |\n",
+            "| {} | {} | {their_median:.2} | {their_last:.2} | {median:.2} | {last:.2} | {:.2} | {:.2} | {verdict} |\n",
             self.what,
             self.ours.len(),
             median / their_median,
@@ -144,7 +149,7 @@ pub(crate) fn run(effort: Effort) -> Result<String> {
         side.until_filled()?;
     }
     let rows = measure(effort, [&theirs, &ours])?;
-    let head = "| asked | times | dockerd p50, ms | p99 | mesh p50, ms | p99 | ratio p50 | ratio p99 |\n|---|---|---|---|---|---|---|---|\n";
+    let head = "| asked | times | dockerd p50, ms | p99 | mesh p50, ms | p99 | ratio p50 | ratio p99 | goal | |\n|---|---|---|---|---|---|---|---|---|---|\n";
     let rows = rows.into_iter().map(Row::markdown).collect::<String>();
     Ok(format!("{head}{rows}"))
 }
@@ -152,17 +157,22 @@ pub(crate) fn run(effort: Effort) -> Result<String> {
 fn measure(effort: Effort, both: [&Side; 2]) -> Result<Vec<Row>> {
     let rounds = effort.of(300, 50);
     let mut rows = Vec::new();
-    for path in PATHS {
-        rows.push(Row::of(format!("`GET {path}`"), rounds, both, |side| latency::get(&side.socket, path))?);
+    for (path, max_ratio) in PATHS {
+        rows.push(Row::of(format!("`GET {path}`"), max_ratio, rounds, both, |side| latency::get(&side.socket, path))?);
     }
     for command in COMMANDS {
         let what = format!("`docker {}`, the program and all", command.join(" "));
-        rows.push(Row::of(what, effort.of(30, 5), both, |side| {
+        rows.push(Row::of(what, 1.2, effort.of(30, 5), both, |side| {
             let begun = Instant::now();
             side.docker(command).map(|_| begun.elapsed())
         })?);
     }
-    let mut crowds = Row { what: format!("{CROWD} `service ls` at once, each"), theirs: Vec::new(), ours: Vec::new() };
+    let mut crowds = Row {
+        what: format!("{CROWD} `service ls` at once, each"),
+        max_ratio: 0.4,
+        theirs: Vec::new(),
+        ours: Vec::new(),
+    };
     for _ in 0..effort.of(5, 1) {
         crowds.theirs.extend(latency::crowd(&both[0].socket, CROWD).context("dockerd: a crowd")?);
         crowds.ours.extend(latency::crowd(&both[1].socket, CROWD).context("mesh: a crowd")?);
@@ -171,9 +181,10 @@ fn measure(effort: Effort, both: [&Side; 2]) -> Result<Vec<Row>> {
     let follow = |side: &Side| latency::follow(&side.socket, &side.tasks()?);
     let (theirs, their_streams) = follow(both[0]).context("dockerd: followed output")?;
     let (ours, our_streams) = follow(both[1]).context("mesh: followed output")?;
-    rows.push(Row { what: "output of 100 tasks followed at once, first line of each".to_owned(), theirs, ours });
+    let what = "output of 100 tasks followed at once, first line of each".to_owned();
+    rows.push(Row { what, max_ratio: 1.0, theirs, ours });
     let what = "`GET /v1.41/tasks`, while they are followed";
-    rows.push(Row::of(what, rounds, both, |side| latency::get(&side.socket, "/v1.41/tasks"))?);
+    rows.push(Row::of(what, 0.5, rounds, both, |side| latency::get(&side.socket, "/v1.41/tasks"))?);
     drop((their_streams, our_streams));
     Ok(rows)
 }

@@ -11,8 +11,9 @@ use harness::nodes::Nodes;
 use harness::{Netns, Plan, image};
 
 use super::client::until;
-use super::row::{Goal, Peer, Row, seconds};
+use super::row::{Peer, Row, seconds};
 use crate::Effort;
+use crate::goal::Goal;
 
 const IMAGE: &str = "nginx:1";
 const PORT: u16 = 8080;

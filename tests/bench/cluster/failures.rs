@@ -8,8 +8,9 @@ use serde_json::Value;
 
 use super::backends::Choices;
 use super::client::{ask, call, list, until, write};
-use super::row::{Goal, Peer, Row, seconds};
+use super::row::{Peer, Row, seconds};
 use super::tasks::{self, Service};
+use crate::goal::Goal;
 
 /// The first so many nodes are managers.
 pub(super) const MANAGERS: usize = 3;
@@ -115,7 +116,7 @@ pub(super) fn of_workers(nodes: &mut Nodes, times: usize) -> Result<Vec<Row>> {
     };
     Ok(vec![
         row("out of the tables of all nodes", &unsent, Goal::Below(1.0), Peer::None),
-        row("shown as down", &down, Goal::None, Peer::Then("11-16")),
+        row("shown as down", &down, Goal::Below(5.0), Peer::Then("11-16")),
         row("all its tasks run elsewhere", &elsewhere, Goal::Below(5.0), Peer::Then("17-22")),
     ])
 }

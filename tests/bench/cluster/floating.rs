@@ -15,8 +15,9 @@ use harness::nodes::Nodes;
 use harness::{Netns, Plan, Testbed, image};
 
 use super::client::until;
-use super::row::{Goal, Peer, Row, seconds};
+use super::row::{Peer, Row, seconds};
 use crate::Effort;
+use crate::goal::Goal;
 
 const IMAGE: &str = "whoami:bench";
 const PORT: u16 = 7000;
@@ -57,7 +58,7 @@ pub(super) fn rows(effort: Effort) -> Result<Vec<Row>> {
             seconds(&outages),
             Goal::Below(1.0),
         ),
-        row("the same with keepalived, s", seconds(&beside), Goal::None),
+        row("the same with keepalived, s", seconds(&beside), Goal::Below(5.0)),
         row("floating address: planned reboot of its holder, failed requests and resets", reboots, Goal::Below(1.0)),
         row(
             "floating address: its holder's daemon is replaced, failed requests and resets",

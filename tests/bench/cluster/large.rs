@@ -16,6 +16,7 @@ use super::client::{ask, list};
 use super::plan;
 use super::tasks::IMAGE;
 use crate::Effort;
+use crate::goal::{self, Goal};
 
 /// A case takes no longer, or has failed.
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -29,30 +30,47 @@ struct Case {
     nodes: fn(usize) -> usize,
     /// Returns when what is measured began.
     run: fn(&mut Nodes, usize) -> Result<Instant>,
+    /// The goal for the time of the whole, to that of a tenth.
+    max_ratio: f64,
 }
 
 const CASES: [Case; 7] = [
-    Case { what: "configs of 1 MB, on all managers", size: 300, nodes: |_| 3, run: configs },
-    Case { what: "published ports, in the maps of all nodes", size: 10_001, nodes: |_| 3, run: ports },
-    Case { what: "replicas with a config of 100 KB each, running", size: 1000, nodes: |_| 3, run: replicas },
+    Case { what: "configs of 1 MB, on all managers", size: 300, nodes: |_| 3, run: configs, max_ratio: 15.0 },
+    Case { what: "published ports, in the maps of all nodes", size: 10_001, nodes: |_| 3, run: ports, max_ratio: 3.0 },
+    Case {
+        what: "replicas with a config of 100 KB each, running",
+        size: 1000,
+        nodes: |_| 3,
+        run: replicas,
+        max_ratio: 18.0,
+    },
     Case {
         what: "services without tasks in one network, in the maps of all nodes",
         size: 5000,
         nodes: |_| 3,
         run: services,
+        max_ratio: 14.0,
     },
     Case {
         what: "tasks behind published ports, ten a daemon, running",
         size: 300,
         nodes: |tasks| tasks / 10,
         run: daemons,
+        max_ratio: 18.0,
     },
-    Case { what: "tasks in a crash loop, until as many have failed twice", size: 1000, nodes: |_| 3, run: crash_loop },
+    Case {
+        what: "tasks in a crash loop, until as many have failed twice",
+        size: 1000,
+        nodes: |_| 3,
+        run: crash_loop,
+        max_ratio: 15.0,
+    },
     Case {
         what: "changes that a manager missed (three a second for an hour), caught up",
         size: 10_800,
         nodes: |_| 3,
         run: absence,
+        max_ratio: 2.0,
     },
 ];
 
@@ -69,17 +87,26 @@ struct Cost {
 /// The table, in Markdown. `MESH_CASE` names a part of the cases to run.
 pub(super) fn run(effort: Effort) -> Result<String> {
     let mut table =
-        "| what | a tenth, s | whole, s | ratio | a tenth, MiB | whole, MiB | next service, s | elections |\n"
+        "| what | a tenth, s | whole, s | ratio | a tenth, MiB | whole, MiB | next service, s | elections | goal | |\n"
             .to_owned();
-    table += "|---|---|---|---|---|---|---|---|\n";
+    table += "|---|---|---|---|---|---|---|---|---|---|\n";
     let wanted = std::env::var("MESH_CASE").unwrap_or_default();
     for case in CASES.iter().filter(|case| case.what.contains(&wanted)) {
         let (what, size) = (case.what, effort.of(case.size, case.size / 5));
         let tenth = measure(case, size / 10).with_context(|| format!("{} {what}", size / 10))?;
         let Cost { seconds, memory, next, elections } =
             measure(case, size).with_context(|| format!("{size} {what}"))?;
-        let times = format!("{:.1} | {seconds:.1} | {:.1}", tenth.seconds, seconds / tenth.seconds);
-        writeln!(table, "| {size} {what} | {times} | {} | {memory} | {next:.1} | {elections} |", tenth.memory)?;
+        let ratio = seconds / tenth.seconds;
+        let times = format!("{:.1} | {seconds:.1} | {ratio:.1}", tenth.seconds);
+        let verdict = goal::cells(&[
+            Goal::AtMost(case.max_ratio).judge("ratio", ratio),
+            Goal::AtMost(0.0).judge("elections", elections as f64),
+        ]);
+        writeln!(
+            table,
+            "| {size} {what} | {times} | {} | {memory} | {next:.1} | {elections} | {verdict} |",
+            tenth.memory
+        )?;
         eprintln!("{}", table.lines().last().unwrap_or_default());
     }
     Ok(table)

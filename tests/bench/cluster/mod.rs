@@ -26,10 +26,11 @@ use serde_json::json;
 
 pub(crate) use self::client::ask;
 use self::failures::{MANAGERS, WORKER};
-use self::row::{Goal, Peer, Row, table};
+use self::row::{Peer, Row, table};
 pub(crate) use self::side::until;
 use self::tasks::{IMAGE, NETWORK, Times};
 use crate::Effort;
+use crate::goal::Goal;
 
 /// A node that was told everything rests after this time.
 const IDLE_DELAY: Duration = Duration::from_secs(5);

@@ -10,6 +10,7 @@ use harness::weather::Fault;
 use super::client::{list, write};
 use super::side::{Side, until};
 use crate::Effort;
+use crate::goal::{self, Goal};
 
 const IMAGE: &str = "localhost/bench-whoami:1";
 const MANAGERS: usize = 3;
@@ -29,17 +30,18 @@ enum Case {
     OldDisk,
 }
 
-const CASES: [(&str, Case); 10] = [
-    ("a worker pauses for 8 s", Case::Worker(Fault::Pause, 8)),
-    ("the leader pauses for 12 s", Case::Leader(Fault::Pause, 12)),
-    ("a worker's port blinks for 12 s", Case::Worker(Fault::Blink, 12)),
-    ("the whole switch blinks for 12 s", Case::All(Fault::Blink, 12)),
-    ("a worker cannot send for 12 s", Case::Worker(Fault::Mute, 12)),
-    ("a worker cannot receive for 12 s", Case::Worker(Fault::Deaf, 12)),
-    ("a worker is 300 ms away for 12 s", Case::Worker(Fault::Delay(Duration::from_millis(300)), 12)),
-    ("a worker loses 10 % for 12 s", Case::Worker(Fault::Loss(10), 12)),
-    ("a worker pauses for 30 s", Case::Worker(Fault::Pause, 30)),
-    ("a follower returns with an old disk", Case::OldDisk),
+/// Each with mesh's goals: the jobs and replicas that are replaced, and the requests that fail.
+const CASES: [(&str, Case, u16, u16); 10] = [
+    ("a worker pauses for 8 s", Case::Worker(Fault::Pause, 8), 1, 100),
+    ("the leader pauses for 12 s", Case::Leader(Fault::Pause, 12), 1, 140),
+    ("a worker's port blinks for 12 s", Case::Worker(Fault::Blink, 12), 1, 140),
+    ("the whole switch blinks for 12 s", Case::All(Fault::Blink, 12), 0, 280),
+    ("a worker cannot send for 12 s", Case::Worker(Fault::Mute, 12), 1, 140),
+    ("a worker cannot receive for 12 s", Case::Worker(Fault::Deaf, 12), 1, 140),
+    ("a worker is 300 ms away for 12 s", Case::Worker(Fault::Delay(Duration::from_millis(300)), 12), 0, 5),
+    ("a worker loses 10 % for 12 s", Case::Worker(Fault::Loss(10), 12), 0, 25),
+    ("a worker pauses for 30 s", Case::Worker(Fault::Pause, 30), 2, 400),
+    ("a follower returns with an old disk", Case::OldDisk, 0, 5),
 ];
 
 /// The table, in Markdown.
@@ -47,19 +49,28 @@ pub(crate) fn run(effort: Effort) -> Result<String> {
     let image = image::whoami(IMAGE)?;
     let mut table =
         "| mesh / Swarm | databases replaced | jobs run again | replicas replaced | failed requests to the database | \
-                     to the replicas | nodes that stay away |\n|---|---|---|---|---|---|---|\n"
+                     to the replicas | nodes that stay away | goal | |\n|---|---|---|---|---|---|---|---|---|\n"
             .to_owned();
-    for (name, case) in CASES.iter().filter(|(name, _)| crate::is_wanted(name)).take(effort.of(CASES.len(), 2)) {
+    for (name, case, max_replaced, max_failed) in
+        CASES.iter().filter(|(name, ..)| crate::is_wanted(name)).take(effort.of(CASES.len(), 2))
+    {
         // Each has new swarms: after a fault, new services of Swarm may not answer for minutes.
         let [mesh, swarm] = Side::both((5, MANAGERS), &image, |side| measure(side, *case)).context(*name)?;
         eprintln!("{name}: {mesh:?} / {swarm:?}");
         let cells = mesh.iter().zip(swarm).map(|(mesh, swarm)| format!(" {mesh} / {swarm} |"));
-        table += &format!("| {name} |{}\n", String::from_iter(cells));
+        let [databases, jobs, replicas, to_database, to_replicas, nodes] = mesh.map(|count| count as f64);
+        let verdict = goal::cells(&[
+            Goal::AtMost(0.0).judge("databases", databases),
+            Goal::AtMost(f64::from(*max_replaced)).judge("other tasks", jobs + replicas),
+            Goal::AtMost(f64::from(*max_failed)).judge("requests", to_database + to_replicas),
+            Goal::AtMost(0.0).judge("nodes", nodes),
+        ]);
+        table += &format!("| {name} |{} {verdict} |\n", String::from_iter(cells));
     }
     Ok(table)
 }
 
-fn measure(side: &mut Side, case: Case) -> Result<Vec<usize>> {
+fn measure(side: &mut Side, case: Case) -> Result<[usize; 6]> {
     until("all nodes are ready", || Ok(absent(side)? == 0))?;
     let client = &side.client(CLIENT, IMAGE)?;
     let leads = |at: &usize| {
@@ -84,8 +95,8 @@ fn measure(side: &mut Side, case: Case) -> Result<Vec<usize>> {
     };
     let (db, (web, ())) = db.during(|| web.during(fail))?;
     until("the managers answer", || absent(side).map(|_| true))?;
-    let replaced = SERVICES.iter().map(|(name, count)| Ok(side.tasks(name)?.len() - count));
-    replaced.chain([Ok(db.failed as usize), Ok(web.failed as usize), absent(side)]).collect()
+    let [databases, jobs, replicas] = SERVICES.map(|(name, count)| side.tasks(name).map(|tasks| tasks.len() - count));
+    Ok([databases?, jobs?, replicas?, db.failed as usize, web.failed as usize, absent(side)?])
 }
 
 /// The victim gets the database, the job and one replica, and no constraint holds them there. `spare` and the client's node get none.

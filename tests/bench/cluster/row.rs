@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::goal::{self, Goal};
 use crate::stats;
 
 /// A figure that was taken several times.
@@ -9,20 +10,10 @@ pub(super) struct Row {
     pub(super) what: String,
     /// Seconds, or whatever `what` says.
     pub(super) seen: Vec<f64>,
-    /// What it should be.
+    /// What it should be, at its worst.
     pub(super) goal: Goal,
     /// What Debian's dockerd took in the same run, or in an earlier one.
     pub(super) swarm: Peer,
-}
-
-/// What a figure should be, at its worst.
-pub(super) enum Goal {
-    /// Nobody has said.
-    None,
-    /// Less than this.
-    Below(f64),
-    /// More than this.
-    Above(f64),
 }
 
 /// Where Swarm's figure is from.
@@ -46,11 +37,11 @@ pub(super) fn table(rows: &[Row]) -> String {
     for Row { what, seen, goal, swarm } in rows {
         let most = seen.iter().copied().fold(f64::MIN, f64::max);
         let least = seen.iter().copied().fold(f64::MAX, f64::min);
-        let (worst, said) = match goal {
-            Goal::None => (most, "- | ".to_owned()),
-            Goal::Below(goal) => (most, format!("< {goal} | {}", met(most < *goal))),
-            Goal::Above(goal) => (least, format!("> {goal} | {}", met(least > *goal))),
+        let worst = match goal {
+            Goal::Below(_) | Goal::AtMost(_) => most,
+            Goal::Above(_) => least,
         };
+        let said = goal::cells(&[goal.judge("", worst)]);
         let swarm = match swarm {
             Peer::None => "-".to_owned(),
             Peer::Now(seen) => figure(stats::median(seen)),
@@ -60,10 +51,6 @@ pub(super) fn table(rows: &[Row]) -> String {
         text += &format!("| {what} | {times} | {median} | {worst} | {said} | {swarm} |\n");
     }
     text
-}
-
-fn met(is: bool) -> &'static str {
-    if is { "met" } else { "missed" }
 }
 
 fn figure(value: f64) -> String {

@@ -26,8 +26,9 @@ use mesh_daemon::store::{Store, View};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::row::{Goal, Peer, Row};
+use super::row::{Peer, Row};
 use crate::Effort;
+use crate::goal::Goal;
 
 const SERVICES: u128 = 100;
 /// The term in which the one manager leads.
@@ -62,13 +63,18 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Row>> {
         until(&store, anew).await.context("the tasks of the lost node run elsewhere")?;
         let replaced = begun.elapsed();
         parts.shutdown().await;
-        let row = |what: String, seen: f64| Row { what, seen: vec![seen], goal: Goal::None, swarm: Peer::None };
+        let row = |what: String, seen: f64, limit: f64| Row {
+            what,
+            seen: vec![seen],
+            goal: Goal::Below(limit),
+            swarm: Peer::None,
+        };
         #[expect(clippy::cast_precision_loss, reason = "mebibytes")]
         let memory = memory as f64 / 1024.0;
         Ok(vec![
-            row(format!("{tasks} tasks placed on {nodes} simulated nodes, and running, s"), placed.as_secs_f64()),
-            row("memory of that leader and all its nodes, MiB".to_owned(), memory),
-            row("one of those nodes lost -> its tasks run elsewhere, s".to_owned(), replaced.as_secs_f64()),
+            row(format!("{tasks} tasks placed on {nodes} simulated nodes, and running, s"), placed.as_secs_f64(), 10.0),
+            row("memory of that leader and all its nodes, MiB".to_owned(), memory, 1400.0),
+            row("one of those nodes lost -> its tasks run elsewhere, s".to_owned(), replaced.as_secs_f64(), 7.0),
         ])
     })
 }

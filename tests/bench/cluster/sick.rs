@@ -13,6 +13,7 @@ use harness::{Netns, Plan, Proc, Wire, image};
 
 use super::until;
 use crate::Effort;
+use crate::goal::{self, Goal};
 
 const IMAGE: &str = "whoami:1";
 const PORT: u16 = 7000;
@@ -75,15 +76,19 @@ pub(crate) fn run(effort: Effort) -> Result<String> {
     docker(&nodes, "network create -d overlay net")?;
     create(&nodes, "client", 1, "--constraint node.hostname==node1")?;
     let client = replicas::of(&nodes, 0, "client")?.pop().context("the client does not run")?.ns;
-    let mut table =
-        format!("| one replica | {} |\n|---|{}\n", WAYS.map(|(name, _)| name).join(" | "), "---|".repeat(WAYS.len()));
+    let mut table = format!(
+        "| one replica | {} | goal | |\n|---|---|---|{}\n",
+        WAYS.map(|(name, _)| name).join(" | "),
+        "---|".repeat(WAYS.len())
+    );
     for case in cases() {
         let ailment = if case.ailment == "busy" { "short of CPU" } else { case.ailment };
         let name = format!("of {} is {ailment}{}", case.replicas, if case.has_pool { ", with a pool" } else { "" });
         if crate::is_wanted(&name) {
             let cells =
                 measure(&nodes, &client, case, Duration::from_secs(effort.of(10, 3) as u64)).context(name.clone())?;
-            writeln!(table, "| {name} | {} |", Vec::from_iter(cells.iter().map(cell)).join(" | "))?;
+            let figures = Vec::from_iter(cells.iter().map(cell)).join(" | ");
+            writeln!(table, "| {name} | {figures} | {} |", judge(case, &cells))?;
         }
     }
     Ok(table)
@@ -97,8 +102,30 @@ fn cases() -> impl Iterator<Item = Case> {
 }
 
 fn cell(tally: &Tally) -> String {
-    let mean = tally.waited / (tally.sent - tally.failed).max(1);
-    format!("{:.2} %, {:.1} ms", 100.0 * f64::from(tally.failed) / f64::from(tally.sent), 1000.0 * mean.as_secs_f64())
+    format!("{:.2} %, {:.1} ms", failed_percent(tally), mean_ms(tally))
+}
+
+fn failed_percent(tally: &Tally) -> f64 {
+    100.0 * f64::from(tally.failed) / f64::from(tally.sent)
+}
+
+fn mean_ms(tally: &Tally) -> f64 {
+    1000.0 * (tally.waited / (tally.sent - tally.failed).max(1)).as_secs_f64()
+}
+
+/// The worst of mesh's default ways counts. Times have a goal where the replica answers late.
+fn judge(case: Case, tallies: &[Tally]) -> String {
+    let worst = |figure: fn(&Tally) -> f64, counts: fn(Way) -> bool| {
+        let counted = WAYS.iter().zip(tallies).filter(|((_, way), _)| counts(*way));
+        counted.map(|(_, tally)| figure(tally)).fold(0.0, f64::max)
+    };
+    let is_default = |way: Way| matches!(way, Way::Vip | Way::Port(_));
+    let mut verdicts = vec![Goal::Below(0.2).judge("failed %", worst(failed_percent, is_default))];
+    if matches!(case.ailment, "slow" | "busy") {
+        let ratio = worst(mean_ms, is_default) / worst(mean_ms, |way| matches!(way, Way::Haproxy));
+        verdicts.push(Goal::AtMost(if case.has_pool { 1.5 } else { 1.2 }).judge("time to HAProxy's", ratio));
+    }
+    goal::cells(&verdicts)
 }
 
 /// All ways at the same time.

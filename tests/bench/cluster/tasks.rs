@@ -11,7 +11,8 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 use super::client::{ask, list, until};
-use super::row::{Goal, Peer, Row, seconds};
+use super::row::{Peer, Row, seconds};
+use crate::goal::Goal;
 
 /// In each node's store.
 pub(super) const IMAGE: &str = "shell:1";

@@ -3,11 +3,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use harness::requests::{Requests, Server};
+use harness::requests::{Requests, Server, Tally};
 use harness::{Netns, image};
 
 use super::side::{Side, until};
 use crate::Effort;
+use crate::goal::{self, Goal};
 
 const IMAGE: &str = "localhost/bench-nginx:1";
 const REQUESTS: u32 = 10_000;
@@ -38,10 +39,38 @@ const CASES: [(&str, Case); 6] = [
     ("kept connections to a server that exits at SIGTERM", Case::PoolToAbrupt),
 ];
 
+impl Case {
+    /// mesh's goals: the requests that fail, and the seconds of the update.
+    fn limits(self, order: &str) -> (f64, f64) {
+        let (failed, stop_first, start_first) = match self {
+            Self::Traefik => (0.0, 7.0, 12.0),
+            Self::Nginx => (0.0, 3.0, 3.0),
+            Self::Abrupt => (0.0, 10.0, 6.0),
+            Self::Slow => (0.0, 45.0, 45.0),
+            Self::PoolToGunicorn => (5.0, 28.0, 16.0),
+            Self::PoolToAbrupt => (40.0, 28.0, 16.0),
+        };
+        (failed, if order == "stop-first" { stop_first } else { start_first })
+    }
+}
+
+/// What one update has cost.
+struct Outcome {
+    tally: Tally,
+    took: Duration,
+}
+
+impl Outcome {
+    fn cells(&self) -> String {
+        format!("{} of {} | {:.0} s", self.tally.failed, self.tally.sent, self.took.as_secs_f32())
+    }
+}
+
 /// The table, in Markdown.
 pub(crate) fn run(effort: Effort) -> Result<String> {
     let mut table =
-        "| | order | mesh: failed | update | Swarm: failed | update |\n|---|---|---|---|---|---|\n".to_owned();
+        "| | order | mesh: failed | update | Swarm: failed | update | goal | |\n|---|---|---|---|---|---|---|---|\n"
+            .to_owned();
     let orders = &["stop-first", "start-first"][..effort.of(2, 1)];
     let cases = CASES.iter().filter(|(name, _)| crate::is_wanted(name));
     let rows = Vec::from_iter(cases.flat_map(|(name, case)| orders.iter().map(move |order| (*name, *case, *order))));
@@ -51,13 +80,18 @@ pub(crate) fn run(effort: Effort) -> Result<String> {
             .map(|(name, case, order)| measure(side, &client, *case, order).context(*name))
             .collect::<Result<Vec<_>>>()
     })?;
-    for (((name, _, order), mesh), swarm) in rows.into_iter().zip(mesh).zip(swarm) {
-        table += &format!("| {name} | {order} | {mesh} | {swarm} |\n");
+    for (((name, case, order), mesh), swarm) in rows.into_iter().zip(mesh).zip(swarm) {
+        let (max_failed, max_seconds) = case.limits(order);
+        let verdict = goal::cells(&[
+            Goal::AtMost(max_failed).judge("failed", f64::from(mesh.tally.failed)),
+            Goal::AtMost(max_seconds).judge("update", mesh.took.as_secs_f64()),
+        ]);
+        table += &format!("| {name} | {order} | {} | {} | {verdict} |\n", mesh.cells(), swarm.cells());
     }
     Ok(table)
 }
 
-fn measure(side: &Side, client: &Netns, case: Case, order: &str) -> Result<String> {
+fn measure(side: &Side, client: &Netns, case: Case, order: &str) -> Result<Outcome> {
     let name = deploy(side, case, order)?;
     let mut requests = Requests::new(client, Server::Named(name, 80), PER_SECOND);
     requests.timeout += Duration::from_secs(if let Case::Abrupt = case { 4 } else { 0 });
@@ -78,7 +112,7 @@ fn measure(side: &Side, client: &Netns, case: Case, order: &str) -> Result<Strin
     };
     let (tally, took) = requests.during(update)?;
     side.docker(0, if name == "web" { "service rm web" } else { "service rm web proxy" })?;
-    Ok(format!("{} of {} | {:.0} s", tally.failed, tally.sent, took.as_secs_f32()))
+    Ok(Outcome { tally, took })
 }
 
 /// Creates `web` with two replicas, and returns the name that clients ask.

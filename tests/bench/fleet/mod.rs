@@ -16,6 +16,7 @@ use tokio::task::JoinHandle;
 use self::agent::{Agent, Board, lock};
 use crate::Effort;
 use crate::cluster::{ask, until};
+use crate::goal::{self, Goal};
 
 const IMAGE: &str = "localhost/bench-shell:1";
 const MANAGERS: usize = 3;
@@ -24,8 +25,15 @@ const TASKS_PER_NODE: usize = 10;
 const REPLICAS: usize = 40;
 /// The agents' addresses, behind the client's.
 const SUBNET: &str = "100.64.0.0/16";
-const EVENTS: [&str; 4] =
-    ["nothing, for 10 s", "an update of 40 tasks, one by one", "a change of leader", "half of the nodes lost"];
+/// Each with its goals for the larger fleet: the place of a figure in [`Cost`], and its limit.
+const EVENTS: [(&str, &[(usize, f64)]); 4] = [
+    ("nothing, for 10 s", &[(1, 2.0)]),
+    ("an update of 40 tasks, one by one", &[(0, 15.0), (1, 5.0)]),
+    ("a change of leader", &[(0, 8.0), (1, 7.0)]),
+    ("half of the nodes lost", &[(2, 200.0)]),
+];
+/// The names of the figures in [`Cost`].
+const FIGURES: [&str; 5] = ["s", "processor", "sent", "sessions", "resident"];
 
 /// Seconds, processor seconds, megabytes sent, sessions opened, and resident MiB afterwards.
 type Cost = [f64; 5];
@@ -40,11 +48,14 @@ struct Fleet {
 /// The table, in Markdown.
 pub(crate) fn run(effort: Effort) -> Result<String> {
     let (few, many) = (effort.of(100, 20), effort.of(1000, 200));
-    let mut table = format!("| {few} -> {many} nodes | s | processor, s | sent, MB | new sessions | resident, MiB |\n");
-    table += "|---|---|---|---|---|---|\n";
-    for ((event, few), many) in EVENTS.into_iter().zip(measure(few)?).zip(measure(many)?) {
+    let mut table =
+        format!("| {few} -> {many} nodes | s | processor, s | sent, MB | new sessions | resident, MiB | goal | |\n");
+    table += "|---|---|---|---|---|---|---|---|\n";
+    for (((event, limits), few), many) in EVENTS.into_iter().zip(measure(few)?).zip(measure(many)?) {
         let cell = |(at, digits): (usize, usize)| format!(" {:.digits$} -> {:.digits$} |", few[at], many[at]);
-        table += &format!("| {event} |{}\n", String::from_iter([1, 2, 1, 0, 0].into_iter().enumerate().map(cell)));
+        let figures = String::from_iter([1, 2, 1, 0, 0].into_iter().enumerate().map(cell));
+        let verdicts = limits.iter().map(|&(at, limit)| Goal::AtMost(limit).judge(FIGURES[at], many[at]));
+        table += &format!("| {event} |{figures} {} |\n", goal::cells(&Vec::from_iter(verdicts)));
     }
     Ok(table)
 }
