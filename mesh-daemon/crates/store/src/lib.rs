@@ -226,12 +226,16 @@ impl Store {
 /// Adds items until the transaction is full or an item fails, and returns their count. The next transaction reports the
 /// failure, so that the earlier items commit.
 fn fill<T>(tx: &mut Tx, items: &[T], run: &impl Fn(&mut Tx, &T) -> Result<(), Error>) -> Result<usize, Error> {
+    let empty = tx.clone();
     for (at, item) in items.iter().enumerate() {
-        let before = tx.clone();
+        if tx.is_full() {
+            return Ok(at);
+        }
         match run(tx, item) {
+            // The item may be half done. To repeat the earlier ones costs less than a copy of the transaction before each.
             Err(_) if at > 0 => {
-                *tx = before;
-                return Ok(at);
+                *tx = empty;
+                return fill(tx, &items[..at], run);
             }
             outcome => outcome?,
         }

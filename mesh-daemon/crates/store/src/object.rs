@@ -17,7 +17,8 @@ use mesh_model::node::Node;
 use mesh_model::payload::{Config, Secret};
 use mesh_model::pushed_image::PushedImage;
 use mesh_model::revision::Revision;
-use mesh_model::service::{Service, ServiceSpec};
+use mesh_model::service::Service;
+use mesh_model::state::TaskState;
 use mesh_model::task::{Task, TaskSpec};
 use mesh_model::volume::Volume;
 use mesh_model::volume_move::VolumeMove;
@@ -50,7 +51,7 @@ macro_rules! for_each_kind {
 }
 pub(super) use for_each_kind;
 
-/// A secondary index key: an object that the indexed object belongs to or uses.
+/// A secondary index key: an object that the indexed object belongs to or uses, or a state that few objects have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Key {
     /// A task of this service.
@@ -65,6 +66,16 @@ pub enum Key {
     Config(ConfigId),
     /// A volume that a slot claims: the hash of its service's name, and its number.
     Claimant(u64, u64),
+    /// A task that waits for its addresses.
+    New,
+    /// A task that waits for a node.
+    Pending,
+    /// A service with a task on each node.
+    Global,
+    /// A service whose allocation has failed.
+    Refused,
+    /// A node that is a manager.
+    Manager,
 }
 
 impl Key {
@@ -158,11 +169,10 @@ macro_rules! kinds {
                 match self { $(Self::$variant(object) => &object.meta,)* }
             }
 
-            /// A copy with other metadata.
-            pub(super) fn with_meta(&self, meta: Meta) -> Self {
-                match self { $(
-                    Self::$variant(object) => Self::$variant(Arc::new($object { meta, ..(**object).clone() })),
-                )* }
+            /// The object with other metadata. It is copied only if it is shared.
+            pub(super) fn with_meta(mut self, meta: Meta) -> Self {
+                match &mut self { $(Self::$variant(object) => Arc::make_mut(object).meta = meta,)* }
+                self
             }
         }
     };
@@ -255,12 +265,12 @@ macro_rules! objects {
 objects! {
     Cluster, ClusterId, clusters, unique: true, name: |it| &it.spec.annotations.name, keys: |_| Vec::new();
     // Two machines may have one host name, as in Swarm.
-    Node, NodeId, nodes, unique: false, name: |it| it.name(), keys: |_| Vec::new();
+    Node, NodeId, nodes, unique: false, name: |it| it.name(), keys: |it| Vec::from_iter(it.manager.as_ref().map(|_| Key::Manager));
     Network, NetworkId, networks, unique: true, name: |it| &it.spec.annotations.name, keys: |_| Vec::new();
     Secret, SecretId, secrets, unique: true, name: |it| &it.spec.annotations.name, keys: |_| Vec::new();
     Config, ConfigId, configs, unique: true, name: |it| &it.spec.annotations.name, keys: |_| Vec::new();
-    Service, ServiceId, services, unique: true, name: |it| &it.spec.annotations.name, keys: |it| used_by_service(&it.spec);
-    Task, TaskId, tasks, unique: false, name: |it| &it.annotations.name, keys: used_by_task;
+    Service, ServiceId, services, unique: true, name: |it| &it.spec.annotations.name, keys: service_keys;
+    Task, TaskId, tasks, unique: false, name: |it| &it.annotations.name, keys: task_keys;
     PushedImage, PushedImageId, pushed_images, unique: false, name: |it| &it.parts.digest, keys: |_| Vec::new();
     Deployment, DeploymentId, deployments, unique: true, name: |it| &it.name, keys: |_| Vec::new();
     DeploymentPart, DeploymentPartId, deployment_parts, unique: false, name: |_| "", keys: |_| Vec::new();
@@ -270,17 +280,21 @@ objects! {
     Revision, RevisionId, revisions, unique: true, name: |it| &it.name, keys: |_| Vec::new();
 }
 
-fn used_by_service(spec: &ServiceSpec) -> Vec<Key> {
-    let mut keys = used_by_spec(&spec.task);
-    keys.extend(spec.networks.iter().map(|network| Key::Network(network.network_id)));
+fn service_keys(service: &Service) -> Vec<Key> {
+    let mut keys = used_by_spec(&service.spec.task);
+    keys.extend(service.spec.networks.iter().map(|network| Key::Network(network.network_id)));
+    keys.extend(service.spec.mode.is_global().then_some(Key::Global));
+    keys.extend((!service.allocation_error.is_empty()).then_some(Key::Refused));
     keys
 }
 
-fn used_by_task(task: &Task) -> Vec<Key> {
+fn task_keys(task: &Task) -> Vec<Key> {
     let mut keys = used_by_spec(&task.spec);
     keys.extend(task.networks.iter().map(|network| Key::Network(network.network_id)));
     keys.extend(task.service_id.map(Key::Service));
     keys.extend(task.node_id.map(Key::Node));
+    keys.extend((task.status.state == TaskState::New).then_some(Key::New));
+    keys.extend((task.status.state == TaskState::Pending).then_some(Key::Pending));
     keys
 }
 

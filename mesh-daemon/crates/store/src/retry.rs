@@ -50,7 +50,7 @@ fn is_committed(view: &Tables, proposal: &Proposal) -> bool {
 
 /// Compares two objects, ignoring versions and timestamps.
 fn is_same(written: &AnyObject, there: &AnyObject) -> bool {
-    let mut written = written.with_meta(there.meta().clone());
+    let mut written = written.clone().with_meta(there.meta().clone());
     if let (AnyObject::Service(written), AnyObject::Service(there)) = (&mut written, there) {
         std::sync::Arc::make_mut(written).spec_version = there.spec_version;
     }

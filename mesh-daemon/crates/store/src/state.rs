@@ -138,6 +138,8 @@ impl Tables {
     fn take_out(&mut self, change: &Change) -> Option<AnyObject> {
         let (kind, id) = change.target();
         match change {
+            // Names of tasks never conflict, so a task is replaced in place.
+            Change::Put { .. } | Change::Progress { .. } if kind == Kind::Task => self.get(kind, id),
             Change::Put { .. } | Change::Progress { .. } | Change::Remove { .. } => self.take(kind, id),
             Change::Require { .. } => None,
         }
@@ -161,7 +163,7 @@ impl Tables {
         if let (Some(AnyObject::Task(from)), AnyObject::Task(to)) = (&before, &object) {
             only_grows(from, to)?;
         }
-        let object = stamp(&object, before.as_ref(), self.version, proposal.at);
+        let object = stamp(object, before.as_ref(), self.version, proposal.at);
         self.put(object.clone())?;
         Ok(Some(match before {
             Some(before) => Event::Changed { before, after: object },
@@ -184,7 +186,7 @@ fn only_grows(before: &Task, after: &Task) -> Result<(), Rejection> {
 }
 
 /// Sets an object's version and timestamps, and a service's spec version.
-fn stamp(object: &AnyObject, before: Option<&AnyObject>, version: Version, at: Timestamp) -> AnyObject {
+fn stamp(object: AnyObject, before: Option<&AnyObject>, version: Version, at: Timestamp) -> AnyObject {
     let created_at = before.map_or(at, |before| before.meta().created_at);
     let unknown = object.meta().unknown.clone();
     let mut object = object.with_meta(Meta { version, created_at, updated_at: at, unknown });

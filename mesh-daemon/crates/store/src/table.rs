@@ -85,12 +85,18 @@ impl<T: Object> Table<T> {
         if T::UNIQUE_NAMES && self.by_name(&name).any(|other| other.id() != id) {
             return Err(Rejection::NameTaken { kind: T::KIND, name: object.name().to_owned() });
         }
-        let before = self.take(id);
-        if !name.is_empty() {
-            self.names.insert((name, id));
+        let keys = object.keys();
+        let before = self.objects.insert(id, object);
+        // Only what differs is written, because each write copies a path of an index that views share.
+        let (old_name, old_keys) = before.as_ref().map(|it| (it.name().to_lowercase(), it.keys())).unwrap_or_default();
+        if name != old_name {
+            self.names.remove(&(old_name, id));
+            self.names.extend((!name.is_empty()).then_some((name, id)));
         }
-        self.keys.extend(object.keys().into_iter().map(|key| (key, id)));
-        self.objects.insert(id, object);
+        for key in old_keys.iter().filter(|key| !keys.contains(key)) {
+            self.keys.remove(&(*key, id));
+        }
+        self.keys.extend(keys.iter().filter(|key| !old_keys.contains(key)).map(|key| (*key, id)));
         Ok(before)
     }
 

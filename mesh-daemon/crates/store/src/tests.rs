@@ -198,6 +198,41 @@ async fn a_batch_cuts_itself_along_the_bound_of_bytes_too() {
 }
 
 #[tokio::test]
+async fn a_batch_commits_no_part_of_an_item_that_does_not_fit() {
+    let store = store();
+    let firsts = Vec::from_iter((0..300).step_by(3));
+    let (_, mut watch) = store.watch();
+    let three = |tx: &mut Tx, first: &u128| (*first..first + 3).try_for_each(|number| tx.create(task(number, 1, None)));
+    store.batch(None, &firsts, three).await.unwrap();
+    let sizes = std::iter::from_fn(|| match watch.try_next()? {
+        WatchEvent::Transaction(transaction) => Some(transaction.events.len()),
+        WatchEvent::Resync => None,
+    });
+    assert_eq!(Vec::from_iter(sizes), [198, 102]);
+}
+
+#[tokio::test]
+async fn the_indices_follow_a_task_that_changes() {
+    let (store, id, node) = (store(), TaskId::from_u128(1), NodeId::from_u128(7));
+    store.update(|tx| tx.create(task(1, 1, None))).await.unwrap();
+    for (state, node_id, name, expected) in [
+        (TaskState::New, None, "a", [1, 0, 0, 1, 1, 0]),
+        (TaskState::Pending, None, "B", [0, 1, 0, 1, 0, 1]),
+        (TaskState::Assigned, Some(node), "", [0, 0, 1, 1, 0, 0]),
+    ] {
+        let change = |task: &mut Task| {
+            (task.status.state, task.node_id, task.annotations.name) = (state, node_id, name.to_owned());
+        };
+        store.update(|tx| tx.modify(id, change)).await.unwrap();
+        let view = store.view();
+        let keys = [Key::New, Key::Pending, Key::Node(node), Key::Service(ServiceId::from_u128(1))];
+        let by_key = keys.map(|key| view.tasks().by_key(key).count());
+        let by_name = ["a", "b"].map(|name| view.tasks().by_name(name).count());
+        assert_eq!([&by_key[..], &by_name].concat(), expected, "{state:?}");
+    }
+}
+
+#[tokio::test]
 async fn a_batch_says_how_far_it_came() {
     let store = store();
     let numbers: Vec<u128> = (0..300).chain([0]).collect();

@@ -131,6 +131,11 @@ impl Tx {
         found.ok_or_else(|| Error::NotFound { kind: T::KIND, id: id.to_string() })
     }
 
+    /// Whether it can change no further object.
+    pub(super) fn is_full(&self) -> bool {
+        self.changes.len() == MAX_CHANGES
+    }
+
     pub(super) fn into_changes(self) -> Vec<Change> {
         self.changes
     }
@@ -167,7 +172,7 @@ impl Tx {
         }
         match self.changes.iter().position(|earlier| earlier.target() == change.target()) {
             Some(at) => self.changes[at] = change,
-            None if self.changes.len() == MAX_CHANGES => return Err(Error::TooManyChanges),
+            None if self.is_full() => return Err(Error::TooManyChanges),
             None => self.changes.push(change),
         }
         self.bytes = bytes;

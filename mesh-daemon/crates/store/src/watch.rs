@@ -78,6 +78,12 @@ impl Watch {
         }
     }
 
+    /// The number of queued events. Above [`WATCH_BATCHES`](super::WATCH_BATCHES) the oldest are lost.
+    #[must_use]
+    pub fn backlog(&self) -> usize {
+        self.receiver.len()
+    }
+
     /// Skips the queued events, which a new view already includes.
     fn resync(&mut self) -> WatchEvent {
         self.receiver = self.receiver.resubscribe();
