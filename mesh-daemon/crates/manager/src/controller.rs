@@ -159,8 +159,7 @@ impl Controllers {
                 self.dirty.standalone.extend(standalone::among(on_node()));
                 let left = on_node().map(|task| left_behind(view, task));
                 self.dirty.places.extend(left.filter(|left| !left.0.is_empty()));
-                let global = view.services().iter().filter(|service| service.spec.mode.is_global());
-                self.dirty.services.extend(global.map(|service| service.id));
+                self.dirty.services.extend(view.services().by_key(Key::Global).map(|service| service.id));
             }
             AnyObject::Task(task) => self.handle_task_event(view, event, task),
         }
@@ -351,7 +350,7 @@ fn load(cluster: &Cluster, view: &Tables) -> Allocator {
 }
 
 fn schedule(view: &Tables, volumes: &mut Placement<'_>, now: Timestamp, pass: &mut Pass) {
-    let waiting = view.tasks().iter().filter(|task| task.status.state == TaskState::Pending && is_desired(task));
+    let waiting = view.tasks().by_key(Key::Pending).filter(|task| is_desired(task));
     for decision in decide(view, waiting.cloned().collect(), volumes, now) {
         let (Decision::Assign { task, .. } | Decision::Wait { task, .. } | Decision::Reject { task, .. }) = &decision;
         let Some(task) = view.tasks().get(*task) else { continue };
@@ -387,9 +386,8 @@ fn wait(task: &Task, reason: Option<Reason>, pass: &mut Pass) {
 
 /// Services that wait for an allocation, for themselves or their tasks.
 fn waiting_services(view: &Tables) -> impl Iterator<Item = ServiceId> + '_ {
-    let refused = view.services().iter().filter(|service| !service.allocation_error.is_empty()).map(|it| it.id);
-    let tasks = view.tasks().iter().filter(|task| task.status.state == TaskState::New);
-    refused.chain(tasks.filter_map(|task| task.service_id))
+    let refused = view.services().by_key(Key::Refused).map(|service| service.id);
+    refused.chain(view.tasks().by_key(Key::New).filter_map(|task| task.service_id))
 }
 
 /// Orphans the tasks of nodes that have been down for too long. Returns the next deadline.

@@ -98,10 +98,10 @@ impl Inner {
         sessions.refresh(&view);
         let signs = Vec::from_iter(view.nodes().iter().map(|node| {
             let live = sessions.of.get(&node.id);
-            let mut tasks = view.tasks().by_key(Key::Node(node.id));
+            let tasks = || view.tasks().by_key(Key::Node(node.id));
             Signs {
                 is_draining: node.availability() == Availability::Drain
-                    && tasks.any(|task| task.service_id.is_some() && task.status.state.is_on_node()),
+                    && tasks().any(|task| task.service_id.is_some() && task.status.state.is_on_node()),
                 node: node.id,
                 stage: node.status.stage(),
                 leads: node.manager.as_ref().is_some_and(|manager| manager.leader),

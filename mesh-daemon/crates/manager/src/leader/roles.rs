@@ -66,14 +66,14 @@ use mesh_model::cluster::Cluster;
 use mesh_model::format;
 use mesh_model::id::NodeId;
 use mesh_model::node::{ManagerStatus, Node, Reachability, Role};
-use mesh_store::{Error, Rejection, Store, Tables};
+use mesh_store::{Error, Kind, Rejection, Store, Tables};
 use tokio::time::Instant;
 
 use super::former_hostnames;
 use super::term::{Duty, Next, Term, Wake};
 use super::unregistered::Unregistered;
 
-/// Poll interval without store changes, to notice a learner catching up.
+/// Poll interval without changes of nodes, to notice a learner catching up.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// A manager that has not answered for this long is shown as unreachable.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -98,7 +98,7 @@ impl<'a> Roles<'a> {
 
 impl Duty for Roles<'_> {
     const NAME: &'static str = "change the roles of nodes";
-    const WAKE: Wake = Wake { at_change: |_| true, after: POLL_INTERVAL };
+    const WAKE: Wake = Wake { at_change: |kind| matches!(kind, Kind::Cluster | Kind::Node), after: POLL_INTERVAL };
 
     async fn pass(&mut self, term: &Term) -> Result<Next, mesh_control::Error> {
         let view = term.store.view();
