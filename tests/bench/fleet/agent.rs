@@ -114,7 +114,7 @@ impl Agent {
         let digest =
             digest::sums(digest::buckets(self.hashes.len()), self.hashes.iter().map(|(key, hash)| (*key, *hash)));
         let (description, (session, version)) = (serde_json::to_vec(&own)?.into(), self.resumed.clone());
-        Ok(Hello { description, session, version, digest, source: None })
+        Ok(Hello { description, session, version, digest, reads_zstd: true, source: None })
     }
 
     async fn session(&mut self, at: usize, manager: &str) -> Result<()> {

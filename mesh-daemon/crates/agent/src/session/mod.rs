@@ -259,7 +259,7 @@ impl Session {
         let (session, version) = (self.name.clone(), self.version);
         let assignments = || self.assignments.borrow().clone();
         let digest = self.offer.get_or_insert_with(|| Offer::of(assignments())).digest.clone();
-        let hello = Hello { description, session, version, digest, source: None };
+        let hello = Hello { description, session, version, digest, reads_zstd: true, source: None };
         // Cannot fail: the queue is empty.
         let _queued = up.try_send(AgentMessage::Hello(hello));
         let sent = futures_util::stream::unfold(sent, |mut sent| async move { Some((sent.recv().await?, sent)) });

@@ -5,6 +5,7 @@ use futures_util::{StreamExt as _, stream};
 use mesh_model::node::Role;
 use mesh_model::payload::{Payload, PayloadId};
 
+use super::compression::decompress;
 use super::proto::{self, agent_message, manager_message, payload_request, relay_chunk};
 use super::service_traits::{AgentMessage, Hello, ManagerAddr, ManagerMessage, PayloadChunk, Stream};
 use super::status::{Code, RpcError};
@@ -17,8 +18,8 @@ impl From<AgentMessage> for proto::AgentMessage {
     fn from(message: AgentMessage) -> Self {
         use agent_message::Of;
         let of = match message {
-            AgentMessage::Hello(Hello { description, session, version, digest, source: _ }) => {
-                Of::Hello(proto::Hello { description, session, version, fetches_payloads: true, digest })
+            AgentMessage::Hello(Hello { description, session, version, digest, reads_zstd, source: _ }) => {
+                Of::Hello(proto::Hello { description, session, version, fetches_payloads: true, digest, reads_zstd })
             }
             AgentMessage::Statuses { batch, body } => Of::Statuses(proto::Statuses { batch, body }),
             AgentMessage::Applied(version) => Of::Applied(proto::Applied { version }),
@@ -39,8 +40,8 @@ impl TryFrom<proto::AgentMessage> for AgentMessage {
         use agent_message::Of;
         let Some(of) = message.of else { return Ok(Self::Unknown) };
         Ok(match of {
-            Of::Hello(proto::Hello { description, session, version, fetches_payloads: _, digest }) => {
-                Self::Hello(Hello { description, session, version, digest, source: None })
+            Of::Hello(proto::Hello { description, session, version, fetches_payloads: _, digest, reads_zstd }) => {
+                Self::Hello(Hello { description, session, version, digest, reads_zstd, source: None })
             }
             Of::Statuses(proto::Statuses { batch, body }) => Self::Statuses { batch, body },
             Of::Applied(proto::Applied { version }) => Self::Applied(version),
@@ -87,7 +88,9 @@ impl TryFrom<proto::ManagerMessage> for ManagerMessage {
             Of::Welcome(proto::Welcome { session, heartbeat_ms, format }) => {
                 Self::Welcome { session, heartbeat_ms, format }
             }
-            Of::Assignments(proto::Assignments { version, since, body }) => Self::Assignments { version, since, body },
+            Of::Assignments(proto::Assignments { version, since, body }) => {
+                Self::Assignments { version, since, body: decompress(body)? }
+            }
             Of::Managers(proto::Managers { managers }) => {
                 Self::Managers(managers.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?)
             }

@@ -14,6 +14,7 @@
 //! [`Peer`]: crate::ca::Peer
 
 mod client;
+mod compression;
 mod convert;
 mod limits;
 mod network;
@@ -27,6 +28,7 @@ mod tests;
 mod tls;
 
 pub use client::{Checked, ManagerClient, Peers};
+pub use compression::{compress, decompress};
 pub use limits::{MAX_MESSAGE, MAX_RAFT_MESSAGE, MAX_TRUST_MESSAGE};
 pub use network::{Listener, Network, Socket, tcp};
 pub use relays::{Invitation, Relays};

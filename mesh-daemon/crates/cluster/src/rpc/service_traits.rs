@@ -152,6 +152,8 @@ pub struct Hello {
     pub version: u64,
     /// The [digest](mesh_model::digest) of the assignments that the node has.
     pub digest: Vec<u64>,
+    /// Whether assignments may be [compressed](super::compress). The client decompresses them; that of version 0.4 cannot.
+    pub reads_zstd: bool,
     /// The address that the connection comes from. It is not transmitted: the server sets it.
     pub source: Option<std::net::IpAddr>,
 }

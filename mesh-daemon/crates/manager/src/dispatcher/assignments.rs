@@ -4,7 +4,7 @@
 //! the services in the routing mesh. It receives other services and their tasks only if it runs a task of the service
 //! or in one of its networks.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use mesh_base::access_rule::{ALLOW_LABEL, MODE_LABEL, is_label};
@@ -350,6 +350,16 @@ impl AssignmentSet {
         self.feed.compact(applied);
     }
 
+    pub(super) fn feed(&self) -> &Feed {
+        &self.feed
+    }
+
+    /// The nodes whose own tasks have changed since the last call.
+    pub(super) fn take_touched(&mut self) -> BTreeSet<NodeId> {
+        std::mem::take(&mut self.feed.touched)
+    }
+
+    #[cfg(test)]
     pub(super) fn version(&self) -> u64 {
         self.feed.version
     }

@@ -52,6 +52,6 @@ pub(super) fn split<'a>(
         bytes += size;
         chunk.set.push(json);
     }
-    bodies.push(write(&chunk));
+    bodies.push(write(&Chunk { more: changes.more, ..chunk }));
     bodies
 }

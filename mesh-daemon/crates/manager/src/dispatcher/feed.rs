@@ -67,12 +67,18 @@ pub(super) struct AssignmentChanges {
     pub(super) gone: Vec<ItemKey>,
     /// Whether this is a complete set that replaces the node's assignments.
     pub(super) complete: bool,
+    /// Whether further changes of this version follow.
+    pub(super) more: bool,
     pub(super) version: u64,
     /// See [`mesh_model::assignment::Batch::differing`].
     pub(super) differing: Option<Vec<u16>>,
 }
 
 impl AssignmentChanges {
+    pub(super) fn len(&self) -> usize {
+        self.set.len() + self.gone.len()
+    }
+
     /// Leaves out of a complete set what the node has by this digest.
     pub(super) fn omit(&mut self, theirs: &[u64]) {
         let buckets = theirs.len();
@@ -125,6 +131,8 @@ pub(super) struct Feed {
     changed: BTreeSet<(u64, Topic)>,
     subscribers: HashMap<NodeId, Subscriber>,
     tombstones: usize,
+    /// The nodes whose own tasks have changed. The dispatcher empties it.
+    pub(super) touched: BTreeSet<NodeId>,
 }
 
 impl Feed {
@@ -177,12 +185,16 @@ impl Feed {
         }
     }
 
-    /// Moves a topic to the current version in `changed`. Call it before changing the topic.
+    /// Notes a topic in `changed` or `touched`. Call it before changing the topic.
     fn touch(&mut self, topic: Topic) {
-        if matches!(topic, Topic::Network(_) | Topic::Service(_)) {
-            let last = self.after(topic, 0).next_back().map_or(0, |(version, _)| version);
-            self.changed.remove(&(last, topic));
-            self.changed.insert((self.version, topic));
+        match topic {
+            Topic::All => {}
+            Topic::Node(node) => drop(self.touched.insert(node)),
+            Topic::Network(_) | Topic::Service(_) => {
+                let last = self.after(topic, 0).next_back().map_or(0, |(version, _)| version);
+                self.changed.remove(&(last, topic));
+                self.changed.insert((self.version, topic));
+            }
         }
     }
 
@@ -229,16 +241,55 @@ impl Feed {
         self.order.range(range).map(|(_, version, key)| (*version, *key))
     }
 
+    /// Whether a node at this version needs a complete set.
+    fn is_too_old(&self, since: u64) -> bool {
+        since == 0 || since < self.oldest
+    }
+
+    /// Whether tasks of the node have changed after version `since`, and each of them only in its progress.
+    pub(super) fn has_only_progress(&self, node: NodeId, since: u64) -> bool {
+        let changed = self.after(Topic::Node(node), since).filter_map(|(_, key)| self.entries.get(&key)?.item.as_ref());
+        changed.map(|task| task.base).max().is_some_and(|base| base <= since)
+    }
+
+    /// The changes of [`Topic::All`] after version `since`. None unless they are the same for all nodes: an item that has moved to other
+    /// topics is gone only for some.
+    pub(super) fn changes_for_all(&self, since: u64) -> Option<AssignmentChanges> {
+        if self.is_too_old(since) {
+            return None;
+        }
+        let mut changes = AssignmentChanges { more: true, version: self.version, ..AssignmentChanges::default() };
+        for (_, key) in self.after(Topic::All, since) {
+            let entry = self.entries.get(&key)?;
+            match &entry.item {
+                Some(item) if entry.topics.contains(&Topic::All) => changes.set.push(Arc::clone(item)),
+                Some(_) => return None,
+                None => changes.gone.push(key),
+            }
+        }
+        Some(changes)
+    }
+
+    /// The changes for a node that follow those [for all](Self::changes_for_all).
+    pub(super) fn remaining_changes(&self, node: NodeId, since: u64) -> AssignmentChanges {
+        self.changes_in(&[Topic::Node(node)], node, since)
+    }
+
     /// The changes for a node after version `since`; everything if it is 0.
     pub(super) fn changes_since(&self, node: NodeId, since: u64) -> AssignmentChanges {
-        let complete = since == 0 || since < self.oldest;
+        self.changes_in(&[Topic::All, Topic::Node(node)], node, since)
+    }
+
+    /// The changes in these topics, and in those that the node has subscribed to.
+    fn changes_in(&self, topics: &[Topic], node: NodeId, since: u64) -> AssignmentChanges {
+        let complete = self.is_too_old(since);
         let since = if complete { 0 } else { since };
         let (subscriber, always) = (self.subscribers.get(&node), [Topic::All, Topic::Node(node)]);
         let follows = |topic: &Topic| {
             always.contains(topic) || subscriber.and_then(|it| it.topics.get(topic)).is_some_and(|it| it.tasks > 0)
         };
         let changed = self.changed.range((since.saturating_add(1), Topic::All)..).map(|(_, topic)| *topic);
-        let changed = always.into_iter().chain(changed.filter(follows));
+        let changed = topics.iter().copied().chain(changed.filter(follows));
         let mut keys: BTreeSet<_> = changed.flat_map(|topic| self.after(topic, since)).map(|(_, key)| key).collect();
         // When a subscription starts or ends, all items of the topic change for the node.
         let subscriptions = subscriber.filter(|it| it.version > since).into_iter().flat_map(|it| &it.topics);

@@ -45,7 +45,7 @@ impl Dispatcher {
                 inner.assignment_set().rebuild(&inner.store.view());
                 *inner.answers.lock() = None;
             }
-            inner.changed.send_replace(inner.assignment_set().version());
+            inner.adopted.send_replace(());
             Ok(())
         }
     }

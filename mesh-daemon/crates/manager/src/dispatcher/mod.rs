@@ -15,11 +15,13 @@ mod inventories;
 mod json;
 mod liveness;
 mod payloads;
+mod rounds;
 mod session;
 mod status_updates;
 mod supervision;
 #[cfg(test)]
 mod tests;
+mod updates;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -27,6 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use futures_util::future::OptionFuture;
 use mesh_cluster::ca::Peer;
 use mesh_cluster::rpc::{
     self, AgentMessage, Code, ManagerAddr, ManagerMessage, PayloadChunk, Relays, RpcError, Stream, async_trait,
@@ -38,16 +41,17 @@ use mesh_model::meta::Version;
 use mesh_model::node::{Node, NodeState};
 use mesh_model::payload::PayloadId;
 use mesh_model::silence::{HEARTBEAT_INTERVAL, RECENT_HEARTBEAT};
-use mesh_store::{Store, Tables, WatchEvent};
+use mesh_store::{Key, Store, Tables, WATCH_BATCHES, Watch, WatchEvent};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{RwLock, mpsc, watch};
+use tokio::sync::{Notify, RwLock, mpsc, watch};
 use tokio::time::Instant;
 
 use self::assignments::AssignmentSet;
-use self::feed::AssignmentChanges;
 pub use self::liveness::Gossip;
+use self::rounds::{Request, Rounds};
 use self::session::Session;
 pub use self::supervision::Presence;
+use self::updates::Encoder;
 use super::{autoscaler, standalone};
 
 /// How long a drain waits for nodes that are silent or have not applied any version.
@@ -58,6 +62,10 @@ const MAX_DRAIN: Duration = Duration::from_secs(10);
 const DRAIN_INTERVAL: Duration = Duration::from_millis(10);
 /// Interval between attempts to forget removed assignments.
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(1);
+/// A round lets other tasks run after it has answered so many requests, or encoded so many changes.
+const MAX_WORK_PER_TURN: usize = 256;
+/// Changes of the store wait for the end of a round, so that all nodes get the same version, unless they are more than these.
+const MAX_BACKLOG: usize = WATCH_BATCHES / 4;
 /// Capacity of a session's invitation queue.
 const MAX_INVITATIONS: usize = 64;
 /// Time for a node to accept an invitation.
@@ -89,10 +97,15 @@ struct Inner {
     /// Unique id of this run of the manager.
     run: u64,
     assignment_set: Mutex<AssignmentSet>,
-    /// Held while one node's update is encoded. A thousand at once would keep Raft and the keepalives from running for seconds.
+    /// Held while a session's first update is encoded. A thousand at once would keep Raft and the keepalives from running for seconds.
     encoder: tokio::sync::Mutex<()>,
     common: Mutex<(Version, Arc<Common>)>,
-    changed: watch::Sender<u64>,
+    /// Locked after `assignment_set`.
+    rounds: Mutex<Rounds>,
+    /// Tells [`Dispatcher::run`] of a new request for an update.
+    requested: Notify,
+    /// Tells the sessions that wait for the end of an adoption.
+    adopted: watch::Sender<()>,
     sessions: Mutex<Sessions>,
     drains: Mutex<HashMap<TaskId, Instant>>,
     /// Held while an announcement is judged and stored; exclusively if it claims an address.
@@ -181,7 +194,9 @@ impl Dispatcher {
             assignment_set: Mutex::default(),
             encoder: tokio::sync::Mutex::default(),
             common: Mutex::default(),
-            changed: watch::Sender::new(0),
+            rounds: Mutex::default(),
+            requested: Notify::new(),
+            adopted: watch::Sender::default(),
             sessions: Mutex::default(),
             drains: Mutex::default(),
             claims: RwLock::default(),
@@ -191,28 +206,24 @@ impl Dispatcher {
         Self { inner: Arc::new(inner), relays }
     }
 
-    /// Watches the store and completes drains, until the store closes.
+    /// Watches the store, completes drains and encodes the sessions' updates, until the store closes.
     pub async fn run(&self) {
         let inner = &self.inner;
         let (view, mut watch) = inner.store.watch();
         inner.assignment_set().rebuild(&view);
-        inner.publish();
         let [mut poll, mut compaction] = [DRAIN_INTERVAL, COMPACTION_INTERVAL].map(tokio::time::interval);
         poll.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
+            let next_round = inner.plan_round();
+            inner.answer_requests(&watch).await;
             let is_draining = inner.assignment_set().draining().next().is_some() || !inner.drains.lock().is_empty();
             tokio::select! {
                 watch_event = watch.next() => match watch_event {
                     None => return,
-                    Some(WatchEvent::Transaction(transaction)) => {
-                        inner.assignment_set().handle_event(&transaction.view, &transaction.events);
-                    }
-                    Some(WatchEvent::Resync) => {
-                        let view;
-                        (view, watch) = inner.store.watch();
-                        inner.assignment_set().rebuild(&view);
-                    }
+                    Some(watch_event) => inner.follow(&mut watch, watch_event),
                 },
+                () = inner.requested.notified() => {}
+                Some(()) = OptionFuture::from(next_round.map(tokio::time::sleep_until)) => {}
                 _ = poll.tick(), if is_draining => inner.end_drains(),
                 _ = compaction.tick() => {
                     // No node reads the feed of a follower.
@@ -221,7 +232,12 @@ impl Dispatcher {
                     inner.assignment_set().compact(applied);
                 }
             }
-            inner.publish();
+            // Later events wait for the next turn, so that a busy store holds up no round.
+            for _ in 0..watch.backlog() {
+                let Some(watch_event) = watch.try_next() else { break };
+                inner.follow(&mut watch, watch_event);
+                tokio::task::coop::consume_budget().await;
+            }
         }
     }
 
@@ -365,17 +381,44 @@ impl Inner {
         self.sessions.lock()
     }
 
-    fn publish(&self) {
-        let version = self.assignment_set().version();
-        self.changed.send_if_modified(|seen| {
-            let changed = *seen != version;
-            *seen = version;
-            changed
-        });
+    fn follow(&self, watch: &mut Watch, watch_event: WatchEvent) {
+        match watch_event {
+            WatchEvent::Transaction(transaction) => {
+                self.assignment_set().handle_event(&transaction.view, &transaction.events);
+            }
+            WatchEvent::Resync => {
+                let view;
+                (view, *watch) = self.store.watch();
+                self.assignment_set().rebuild(&view);
+            }
+        }
     }
 
-    fn changes_since(&self, node: NodeId, since: u64) -> AssignmentChanges {
-        self.assignment_set().changes_since(node, since)
+    /// Chooses the requests to answer now, and returns when the next round is due.
+    fn plan_round(&self) -> Option<Instant> {
+        let nodes = self.store.view().nodes().len();
+        let mut assignment_set = self.assignment_set();
+        let touched = assignment_set.take_touched();
+        self.rounds.lock().plan(assignment_set.feed(), touched, nodes, Instant::now())
+    }
+
+    /// Answers the requests that are ready. Those that a long backlog interrupts stay ready.
+    async fn answer_requests(&self, watch: &Watch) {
+        let (mut encoder, mut work) = (Encoder::default(), 0);
+        loop {
+            let Some(Request { reader, reply }) = self.rounds.lock().take_ready() else { return };
+            let update = encoder.update(self.assignment_set().feed(), reader);
+            // The session may have ended meanwhile.
+            let _ended = reply.send(update);
+            work += 1 + std::mem::take(&mut encoder.encoded);
+            if work >= MAX_WORK_PER_TURN {
+                work = 0;
+                tokio::task::yield_now().await;
+                if watch.backlog() > MAX_BACKLOG {
+                    return;
+                }
+            }
+        }
     }
 
     /// The session id, valid for one term of one leader. It includes the run, because terms restart after a restore.
@@ -405,13 +448,14 @@ impl Inner {
     fn leader_node(&self) -> Option<NodeId> {
         let view = self.store.view();
         let leads = |node: &&Arc<Node>| node.manager.as_ref().is_some_and(|manager| manager.leader);
-        view.nodes().iter().find(leads).map(|node| node.id)
+        view.nodes().by_key(Key::Manager).find(leads).map(|node| node.id)
     }
 
     fn ended(&self, node: NodeId, number: u64) {
         if let Some(live) = self.sessions().of.get_mut(&node).filter(|live| live.number == number) {
             live.connected = false;
         }
+        self.rounds.lock().cancel(node, number);
     }
 
     fn applied(&self, node: NodeId, number: u64, version: u64) {
@@ -436,7 +480,9 @@ impl Inner {
             (self.applied_everywhere(&sessions), sessions.slowest())
         };
         let mut assignment_set = self.assignment_set();
-        assignment_set.applied_everywhere(everywhere);
+        if assignment_set.applied_everywhere(everywhere) {
+            self.rounds.lock().note_drained(Instant::now());
+        }
         let draining: HashMap<_, _> = assignment_set.draining().collect();
         let mut drains = self.drains.lock();
         drains.retain(|task, _| draining.contains_key(task));
@@ -457,7 +503,7 @@ fn period(view: &Tables) -> Duration {
 
 /// The addresses of all managers.
 fn managers(view: &Tables) -> Vec<ManagerAddr> {
-    let managers = view.nodes().iter().filter_map(|node| {
+    let managers = view.nodes().by_key(Key::Manager).filter_map(|node| {
         let manager = node.manager.as_ref()?;
         Some(ManagerAddr { node: node.id, address: manager.addr.to_string(), leader: manager.leader })
     });

@@ -1,37 +1,26 @@
 //! One node's session: handles its messages and sends it updates.
 
-use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use futures_util::future::OptionFuture;
 use mesh_cluster::ca;
 use mesh_cluster::rpc::{AgentMessage, Code, Hello, ManagerAddr, ManagerMessage, RpcError, Stream};
-use mesh_model::assignment::{Batch, Item, NodeRecord, Report};
+use mesh_model::assignment::{Batch, NodeRecord, Report};
 use mesh_model::cluster::{Cluster, PublishedAt};
 use mesh_model::format::FORMAT;
 use mesh_model::id::NodeId;
 use mesh_model::node::{Node, TlsDescription};
 use mesh_model::silence::HEARTBEAT_INTERVAL;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 
 use super::json::{read, write};
-use super::{Common, Inner, chunks, feed, status_updates};
-
-/// The pause between two updates of a node, for each node of the swarm. In a large one, a burst of changes thus shares a message.
-const PAUSE_PER_NODE: Duration = Duration::from_micros(200);
-
-/// The encoded changes of a node's assignments up to a version.
-struct Update {
-    version: u64,
-    is_complete: bool,
-    /// None if nothing has changed for the node.
-    chunks: Option<Vec<Bytes>>,
-}
+use super::rounds::Request;
+use super::updates::{Reader, Update};
+use super::{Common, Inner, status_updates};
 
 /// The roots last sent and the TLS information announced by then. Certificates are parsed only when one of them changes.
 struct Trust {
@@ -46,10 +35,12 @@ pub(super) struct Session {
     node: NodeId,
     number: u64,
     up: Stream<AgentMessage>,
-    changed: watch::Receiver<u64>,
-    /// The next update. It is a task of its own, so that a node which does not read cannot hold up the [queue](Inner::encoder).
-    update: JoinSet<Update>,
-    updated_at: Instant,
+    reads_zstd: bool,
+    adopted: watch::Receiver<()>,
+    /// The first update. It is a task of its own, so that a node which does not read cannot hold up the [queue](Inner::encoder).
+    first_update: JoinSet<Update>,
+    /// The answer to its request for a later one.
+    next_update: Option<oneshot::Receiver<Update>>,
     invitations: mpsc::Receiver<ManagerMessage>,
     outbox: VecDeque<ManagerMessage>,
     /// The first message, until the leader has adopted the tasks of a recovered swarm.
@@ -80,7 +71,7 @@ impl Session {
         hello: &Hello,
     ) -> Self {
         let since = if hello.session == inner.name() { hello.version } else { 0 };
-        let changed = inner.changed.subscribe();
+        let adopted = inner.adopted.subscribe();
         let welcome =
             ManagerMessage::Welcome { session: inner.name(), heartbeat_ms: inner.heartbeat_ms(), format: Some(FORMAT) };
         let mut session = Self {
@@ -88,9 +79,10 @@ impl Session {
             node,
             number,
             up,
-            changed,
-            update: JoinSet::new(),
-            updated_at: Instant::now(),
+            reads_zstd: hello.reads_zstd,
+            adopted,
+            first_update: JoinSet::new(),
+            next_update: None,
             invitations,
             outbox: VecDeque::new(),
             welcome: Some(welcome),
@@ -104,7 +96,7 @@ impl Session {
             keys: None,
             trust: None,
         };
-        session.prepare_update();
+        session.prepare_first_update();
         if session.welcome.is_some() {
             session.outbox.push_back(ManagerMessage::InventoryRequest);
         }
@@ -136,18 +128,21 @@ impl Session {
             if let Some(down) = self.outbox.pop_front() {
                 return Ok(Some(down));
             }
+            if self.welcome.is_none() && self.first_update.is_empty() && self.next_update.is_none() {
+                self.request_update();
+            }
             tokio::select! {
                 incoming = self.up.next() => match incoming {
                     None => return Ok(None),
                     Some(incoming) => self.handle_message(incoming?).await?,
                 },
-                changed = self.changed.changed(), if self.update.is_empty() => {
-                    changed.map_err(|_| RpcError::new(Code::Unavailable, "this manager is shutting down"))?;
-                    self.prepare_update();
+                Ok(()) = self.adopted.changed(), if self.welcome.is_some() => self.prepare_first_update(),
+                Some(update) = self.first_update.join_next() => {
+                    self.send_update(update.map_err(|error| RpcError::new(Code::Internal, error.to_string()))?);
                 }
-                Some(update) = self.update.join_next() => {
-                    self.send_assignments(update.map_err(|error| RpcError::new(Code::Internal, error.to_string()))?);
-                    self.send_settings();
+                Some(update) = OptionFuture::from(self.next_update.as_mut()) => {
+                    self.next_update = None;
+                    self.send_update(update.map_err(|_| RpcError::new(Code::Internal, "an update was not encoded"))?);
                 }
                 invitation = self.invitations.recv() => match invitation {
                     Some(invitation) => self.outbox.push_back(invitation),
@@ -198,34 +193,33 @@ impl Session {
         Ok(())
     }
 
-    fn prepare_update(&mut self) {
-        if self.welcome.is_some() && self.inner.is_adopting() {
+    fn prepare_first_update(&mut self) {
+        if self.inner.is_adopting() {
             return;
         }
         self.outbox.extend(self.welcome.take());
         let Self { node, checked, .. } = *self;
         let (inner, digest) = (Arc::clone(&self.inner), std::mem::take(&mut self.digest));
-        let due = self.updated_at + PAUSE_PER_NODE * inner.store.view().nodes().len() as u32;
-        self.update.spawn(async move {
-            // The timer would round the pause of a small swarm up.
-            if due > Instant::now() + Duration::from_millis(2) {
-                tokio::time::sleep_until(due).await;
-            }
+        self.first_update.spawn(async move {
             let _turn = inner.encoder.lock().await;
             tokio::task::yield_now().await;
-            let mut changes = inner.changes_since(node, checked);
+            let mut changes = inner.assignment_set().changes_since(node, checked);
             changes.omit(&digest);
-            let has_news = changes.complete || !changes.set.is_empty() || !changes.gone.is_empty();
-            let split = || {
-                chunks::split(&changes, |entry| match &**entry {
-                    Item::Task(assigned) if !changes.complete && entry.base <= checked => {
-                        Cow::Owned(feed::json(&assigned.progress()))
-                    }
-                    _ => Cow::Borrowed(entry.json()),
-                })
-            };
-            Update { version: changes.version, is_complete: changes.complete, chunks: has_news.then(split) }
+            Update::of(&changes, checked)
         });
+    }
+
+    fn request_update(&mut self) {
+        let (reply, answer) = oneshot::channel();
+        let reader = Reader { node: self.node, since: self.checked, reads_zstd: self.reads_zstd };
+        self.inner.rounds.lock().request(self.number, Request { reader, reply });
+        self.inner.requested.notify_one();
+        self.next_update = Some(answer);
+    }
+
+    fn send_update(&mut self, update: Update) {
+        self.send_assignments(update);
+        self.send_settings();
     }
 
     /// Queues what has changed besides the assignments.
@@ -287,10 +281,11 @@ impl Session {
     }
 
     fn send_assignments(&mut self, Update { version, is_complete, chunks }: Update) {
-        self.updated_at = Instant::now();
-        let Some(bodies) = chunks else { return self.advance_version(version) };
+        if chunks.is_empty() {
+            return self.advance_version(version);
+        }
         let mut since = if is_complete { 0 } else { self.sent };
-        for body in bodies {
+        for body in chunks {
             self.outbox.push_back(ManagerMessage::Assignments { version, since, body });
             since = version;
         }

@@ -15,7 +15,7 @@ use crate::dispatcher::status_updates::{DESCRIPTION_INTERVAL, MAX_DESCRIPTION};
 
 impl Fixture {
     /// Makes a service in one network, or changes it.
-    fn service(&mut self, number: u128, network: u128, ports: usize) {
+    pub(super) fn service(&mut self, number: u128, network: u128, ports: usize) {
         let (id, network_id) = (ServiceId::from_u128(number), NetworkId::from_u128(network));
         let mut spec = ServiceSpec { annotations: Annotations::named(id.to_string()), ..ServiceSpec::default() };
         let driver_options = BTreeMap::new();
@@ -29,7 +29,7 @@ impl Fixture {
     }
 
     /// Creates a running task in the service's current network.
-    fn replica(&mut self, number: u128, service: u128, node: u128) {
+    pub(super) fn replica(&mut self, number: u128, service: u128, node: u128) {
         let (view, service) = (self.store.view(), ServiceId::from_u128(service));
         let mut task = attached(number, node, TaskState::Running);
         task.networks[0].network_id = view.services().get(service).unwrap().spec.networks()[0].network_id;

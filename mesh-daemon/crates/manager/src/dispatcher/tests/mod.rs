@@ -4,6 +4,7 @@ mod encryption;
 mod host_names;
 mod inventories;
 mod liveness;
+mod rounds;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
