@@ -80,7 +80,14 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeErro
     let mut node = Node::new(Arc::clone(&context));
     let (local, node_streams) = (node.local.subscribe(), node.node_streams.subscribe());
     let registries = Registries::default();
-    let backend = ApiBackend { context: Arc::clone(&context), commands, local, node_streams, registries };
+    let backend = ApiBackend {
+        context: Arc::clone(&context),
+        commands,
+        own_logs: Default::default(),
+        local,
+        node_streams,
+        registries,
+    };
     let api = Api::new(Arc::new(backend), audit_log(&config.root, config.audit_log_bytes)?);
     context.api.get_or_init(|| Arc::downgrade(&api));
     // Bind now and serve after `start`, so that early clients wait instead of seeing a node without a swarm.

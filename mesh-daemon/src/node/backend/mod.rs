@@ -21,6 +21,7 @@ use super::doctor;
 use super::membership::files::SwarmFiles;
 use super::membership::intent::Intent;
 use super::startup::runtime;
+use super::streams::logs::OwnLogs;
 use super::streams::relay::NodeStreams;
 use super::streams::usage;
 use crate::api::metrics::Counts;
@@ -58,6 +59,7 @@ pub(crate) enum Command {
 pub(crate) struct ApiBackend {
     pub(crate) context: Arc<NodeContext>,
     pub(crate) commands: mpsc::Sender<Command>,
+    pub(crate) own_logs: OwnLogs,
     pub(crate) local: watch::Receiver<LocalNode>,
     pub(crate) node_streams: watch::Receiver<Option<NodeStreams>>,
     pub(crate) registries: Registries,
@@ -328,7 +330,12 @@ impl api::Peers for ApiBackend {
             let view = self.context.stores.borrow().as_ref().map(Store::view);
             let node = view.and_then(|view| view.tasks().get(task).and_then(|task| task.node_id));
             let node = node.ok_or_else(|| Error::internal(format!("task {task} has no node yet")))?;
-            let lines = self.nodes().logs(node, LogRequest { task, options }).await;
+            let (nodes, request) = (self.nodes(), LogRequest { task, options });
+            let lines = if nodes.own == Some(node) {
+                self.own_logs.read(&self.context.runtime, request).await
+            } else {
+                nodes.logs(node, request).await
+            };
             lines.map_err(|rpc_error| Error::unavailable(rpc_error.text))
         })
     }

@@ -41,27 +41,39 @@ impl Default for LogReaders {
 }
 
 impl LogReaders {
-    /// Opens the log at the start of a query.
+    /// Opens the log at the start of a query. That turn also reads the first batch, which then waits for no further turn.
     pub(in crate::oci) async fn open(&self, directory: StateDir, query: LogQuery) -> Result<LogStream, RuntimeError> {
+        let tail = match query.tail {
+            Some(lines) => Some(self.find_tail(&directory, &query, lines).await?),
+            None => None,
+        };
+        let readers = self.clone();
+        let open = move || {
+            let logs = directory.logs();
+            let (position, end) = tail.unwrap_or_else(|| (LogPosition::default(), end(&logs)));
+            let (files, end) = (OpenFiles::new(&logs), if query.follow { NO_END } else { end });
+            Reader { readers, directory, query, files, position, end, last: false }.read_batch()
+        };
+        let (first, reader) = self.in_turn(open).await?;
+        let batches = stream::iter([Ok(first)]).chain(stream::try_unfold(reader, Reader::next));
+        Ok(batches.map_ok(|lines| stream::iter(lines).map(Ok)).try_flatten().boxed())
+    }
+
+    /// The start of the last lines, and the end of the log.
+    async fn find_tail(
+        &self,
+        directory: &StateDir,
+        query: &LogQuery,
+        lines: u64,
+    ) -> Result<(LogPosition, LogPosition), RuntimeError> {
         let logs = directory.logs();
         let end = self.in_turn(move || Ok(end(&logs))).await?;
-        let whole = Tail { position: LogPosition::default(), missing: 0 };
-        let mut tail = query.tail.map_or(whole, |missing| Tail { position: end, missing });
+        let mut tail = Tail { position: end, missing: lines };
         while tail.missing > 0 {
             let (logs, query) = (directory.logs(), query.clone());
             tail = self.in_turn(move || tail.step(&logs, &query).map_err(RuntimeError::file("read", &logs))).await?;
         }
-        let (logs, position) = (directory.logs(), tail.position);
-        let open = move || {
-            let mut files = OpenFiles::new(&logs);
-            files.advance(position.number).map_err(RuntimeError::file("read", &logs))?;
-            Ok(files)
-        };
-        let files = self.in_turn(open).await?;
-        let end = if query.follow { NO_END } else { end };
-        let reader = Reader { readers: self.clone(), directory, query, files, position, end, last: false };
-        let batches = stream::try_unfold(reader, Reader::next);
-        Ok(batches.map_ok(|lines| stream::iter(lines).map(Ok)).try_flatten().boxed())
+        Ok((tail.position, end))
     }
 
     async fn in_turn<T: Send + 'static>(
@@ -83,17 +95,19 @@ impl LogReaders {
 }
 
 impl Reader {
+    /// Blocks, so it takes a turn.
+    fn read_batch(mut self) -> Result<(Vec<LogLine>, Self), RuntimeError> {
+        let (lines, position) = read(&mut self.files, &self.query, self.position, self.end)?;
+        Ok((lines, Self { position, ..self }))
+    }
+
     /// The next lines; none at the end.
     async fn next(mut self) -> Result<Option<(Vec<LogLine>, Self)>, RuntimeError> {
         while self.position < self.end {
             let (at, readers) = (self.position, self.readers.clone());
-            let batch = move || {
-                let mut reader = self;
-                Ok((read(&mut reader.files, &reader.query, at, reader.end)?, reader))
-            };
-            let ((lines, next), reader) = readers.in_turn(batch).await?;
-            self = Self { position: next, ..reader };
-            if next != at {
+            let (lines, reader) = readers.in_turn(move || self.read_batch()).await?;
+            self = reader;
+            if self.position != at {
                 return Ok(Some((lines, self)));
             }
             if self.last || !self.query.follow {
