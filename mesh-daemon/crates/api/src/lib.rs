@@ -93,6 +93,7 @@ struct ApiContext {
     change_locks: containers::ChangeLocks,
     remote_execs: remote_containers::Execs,
     json_cache: json_cache::JsonCache,
+    list_cache: containers::ListCache,
     /// Limits hijacked connections, which outlive their request.
     attached: Arc<Semaphore>,
     /// When a read last found no leader.
@@ -122,6 +123,7 @@ impl Api {
             change_locks: containers::ChangeLocks::default(),
             remote_execs: remote_containers::Execs::default(),
             json_cache: json_cache::JsonCache::default(),
+            list_cache: containers::ListCache::default(),
             attached: Arc::new(Semaphore::new(MAX_ATTACHED)),
             no_leader_at: Mutex::default(),
             tasks: TaskTracker::new(),

@@ -9,7 +9,7 @@ use super::id::{NetworkId, TaskId};
 use super::network::Network;
 
 /// A node's networks, and the links of its tasks.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct LocalNetworks {
     /// The ingress network, and the overlay networks of the node's unfinished tasks.
     pub overlays: Vec<Network>,
@@ -22,7 +22,7 @@ pub struct LocalNetworks {
 }
 
 /// The interface of a task in one network.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct LocalLink {
     /// The MAC address.
     pub mac: [u8; 6],

@@ -93,7 +93,7 @@ impl<Id, Object, Context> CacheState<Id, Object, Context> {
     }
 }
 
-fn json(object: &impl Serialize) -> Result<Vec<u8>, Error> {
+pub(crate) fn json(object: &impl Serialize) -> Result<Vec<u8>, Error> {
     serde_json::to_vec(object).map_err(|error| Error::internal(format!("failed to encode JSON: {error}")))
 }
 

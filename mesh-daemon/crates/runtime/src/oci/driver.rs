@@ -97,11 +97,7 @@ impl Containers for OciRuntime {
     }
 
     fn list(&self) -> RuntimeFuture<'_, Vec<Status>> {
-        Box::pin(async move {
-            let mut all: Vec<_> = self.0.directories()?.iter().filter_map(|one| self.0.read_status(one)).collect();
-            all.sort_by_key(|status| status.created);
-            Ok(all)
-        })
+        Box::pin(async move { self.0.list() })
     }
 
     fn details<'a>(&'a self, id: &'a ContainerId, assigned: ContainerSpec) -> RuntimeFuture<'a, Details> {

@@ -19,12 +19,14 @@ mod driver;
 mod exec;
 mod exec_files;
 mod exit_cache;
+mod file_cache;
 #[cfg(test)]
 mod fuzz;
 mod inheritance;
 mod init;
 mod leftovers;
 mod lifecycle;
+mod listing;
 mod local_driver;
 mod logs;
 mod lsm;
@@ -97,6 +99,7 @@ struct Inner {
     log_usage: watch::Sender<LogUsage>,
     tree_sizes: tree_size::TreeSizes,
     removed: ExitCache,
+    listed: listing::ListedFiles,
     health: Mutex<HashMap<ContainerId, HealthWatch>>,
     /// Shims to reap, health checks and the log limit; they end with the runtime.
     tasks: Mutex<JoinSet<()>>,
@@ -155,6 +158,7 @@ impl OciRuntime {
             log_usage: watch::Sender::default(),
             tree_sizes: tree_size::TreeSizes::default(),
             removed: ExitCache::default(),
+            listed: listing::ListedFiles::default(),
             health: Mutex::default(),
             tasks: Mutex::default(),
             execs: AtomicU64::default(),
@@ -236,7 +240,10 @@ impl Inner {
     }
 
     fn status(&self, directory: &StateDir, record: Record) -> Result<Status, RuntimeError> {
-        let state = directory.state()?;
+        Ok(self.status_in(directory.state()?, directory, record))
+    }
+
+    fn status_in(&self, state: State, directory: &StateDir, record: Record) -> Status {
         let watched = self.health_watches().get(&record.id).map(|(watched, _)| watched.borrow().clone());
         let health = match (&state, &record.check) {
             (_, None) => Health::None,
@@ -246,7 +253,7 @@ impl Inner {
                 state_dir::read_if_valid(&lifecycle::health_file(directory)).unwrap_or(Health::Starting)
             }
         };
-        Ok(Status {
+        Status {
             id: record.id,
             task: Some(record.task),
             name: record.name,
@@ -259,7 +266,7 @@ impl Inner {
             created: record.created,
             state,
             health,
-        })
+        }
     }
 
     fn health_watches(&self) -> MutexGuard<'_, HashMap<ContainerId, HealthWatch>> {

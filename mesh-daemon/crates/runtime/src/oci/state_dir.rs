@@ -163,9 +163,14 @@ impl StateDir {
         }
     }
 
+    /// Whether a shim holds its lock.
+    pub(super) fn has_shim(&self) -> Result<bool, RuntimeError> {
+        is_locked(&self.lock())
+    }
+
     /// Derives the phase from the shim's lock, the recorded exit, the mounts and `running.json`.
     fn recorded_phase(&self) -> Result<Phase, RuntimeError> {
-        if is_locked(&self.lock())? {
+        if self.has_shim()? {
             // Without the file, the shim is still starting the container.
             let running = self.read_running().map(|Running { pid, since }| State::Running { pid, since });
             return Ok(Phase::Is(running.unwrap_or(State::Created)));
@@ -253,12 +258,15 @@ impl StateDir {
 /// Whether a file or directory is locked exclusively.
 fn is_locked(path: &Path) -> Result<bool, RuntimeError> {
     let probe = match File::open(path) {
-        Ok(file) => LockGuard(file),
+        Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         Err(error) => return Err(RuntimeError::file("open", path)(error)),
     };
-    match probe.0.try_lock_shared() {
-        Ok(()) => Ok(false),
+    match probe.try_lock_shared() {
+        Ok(()) => {
+            drop(LockGuard(probe));
+            Ok(false)
+        }
         Err(TryLockError::WouldBlock) => Ok(true),
         Err(TryLockError::Error(error)) => Err(RuntimeError::file("lock", path)(error)),
     }

@@ -1,17 +1,22 @@
 //! `/containers/json` and its filters.
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::State as AxumState;
-use mesh_runtime::{State, Status};
+use jiff::Timestamp;
+use mesh_model::local_network::LocalNetworks;
+use mesh_model::task::Task;
+use mesh_runtime::{Details, State, Status};
 
-use super::{Api, endpoints, find, is_service, restart_report, runs, size, summary, task_and_details};
+use super::list_cache::ListEntry;
+use super::{Api, endpoints, find, is_service, read_details, restart_report, runs, size, summary};
 use crate::convert::details;
 use crate::http::error::Error;
 use crate::http::filters::Filters;
 use crate::http::query::Params;
 use crate::local::images;
+use crate::swarm::json_cache::{self, Json};
 use crate::types::{ContainerPort, ContainerSummary};
 use crate::{ApiContext, runtime_error};
 
@@ -37,12 +42,11 @@ const STATES: &[&str] = &["created", "restarting", "running", "removing", "pause
 
 /// All containers with their sizes, newest first.
 pub(crate) async fn all(api: &ApiContext) -> Result<Vec<ContainerSummary>, Error> {
-    let mut listed = summaries(api, &select(api, &Filters::default()).await?).await?;
-    size::add(api, &mut listed).await?;
-    Ok(listed)
+    let found = select(api, &Filters::default()).await?;
+    with_sizes(api, &entries(api, found).await?).await
 }
 
-pub(crate) async fn list(AxumState(api): Api, params: Params) -> Result<Json<Vec<ContainerSummary>>, Error> {
+pub(crate) async fn list(AxumState(api): Api, params: Params) -> Result<Json, Error> {
     let filters = params.filters(FILTERS)?;
     filters.check("status", |state| STATES.contains(&state))?;
     filters.check("health", |health| ["none", "starting", "healthy", "unhealthy"].contains(&health))?;
@@ -57,19 +61,20 @@ pub(crate) async fn list(AxumState(api): Api, params: Params) -> Result<Json<Vec
     found.retain(|container| {
         all || matches!(container.state, State::Running { .. }) || runs::restarts(&api, container).is_pending
     });
-    let mut listed = summaries(&api, &found).await?;
-    listed.retain(|container| matches_summary(container, &filters));
+    let mut listed = entries(&api, found).await?;
+    listed.retain(|entry| matches_summary(&entry.summary, &filters));
     listed.truncate(limit.unwrap_or(usize::MAX));
     if params.flag("size") {
-        size::add(&api, &mut listed).await?;
+        return Ok(Json::of(json_cache::json(&with_sizes(&api, &listed).await?)?.into()));
     }
-    Ok(Json(listed))
+    Json::list(listed.iter().map(|entry| Ok(entry.json.clone())))
 }
 
 /// Applies the filters that need only the runtime's status, and sorts the newest first.
 async fn select(api: &ApiContext, filters: &Filters) -> Result<Vec<Status>, Error> {
     let (is_task, is_named) = (filters.truth("is-task")?, filters.pattern("name")?);
     let mut found = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
+    api.list_cache.retain(&found);
     if let Some(name) = filters.values("before").last() {
         let created = find(api, name).await?.created;
         found.retain(|container| container.created < created);
@@ -97,21 +102,51 @@ async fn select(api: &ApiContext, filters: &Filters) -> Result<Vec<Status>, Erro
     Ok(found)
 }
 
-async fn summaries(api: &ApiContext, containers: &[Status]) -> Result<Vec<ContainerSummary>, Error> {
-    let (now, local, mut listed) = (api.node.now(), api.agent.local_networks(), Vec::new());
+/// Builds only the entries that have changed since the last listing.
+async fn entries(api: &ApiContext, containers: Vec<Status>) -> Result<Vec<Arc<ListEntry>>, Error> {
+    let (now, networks, mut listed) = (api.node.now(), api.list_cache.share(api.agent.local_networks()), Vec::new());
     for container in containers {
-        let (task, details) = task_and_details(api, container).await?;
-        let (task, mut entry) = (task.as_ref(), summary::summary(container, now));
-        if matches!(container.state, State::Running { .. }) {
-            let exposed = details::config(container, &details, task).exposed_ports;
-            entry.ports = summary::ports(&exposed, endpoints::published(&local, task));
-        }
-        let host = details::host_config(&details.spec, task);
-        entry.mounts = details::mounts(&details, &host);
-        entry.host_config.network_mode = host.network_mode;
-        entry.network_settings.networks = task.map(|task| endpoints::networks(api, &local, task)).unwrap_or_default();
-        listed.push(restart_report::in_summary(api, container, entry));
+        let task = container.task.and_then(|task| api.agent.local_task(task));
+        let details = match api.list_cache.of_same_run(&container, task.as_ref()) {
+            Some(entry) if entry.is_current(&container, &networks, &summary::status(&container, now)) => {
+                listed.push(entry);
+                continue;
+            }
+            Some(entry) => Arc::clone(&entry.details),
+            None => Arc::new(read_details(api, &container, task.as_ref()).await?),
+        };
+        let summary = summarise(api, &container, task.as_ref(), &details, &networks, now);
+        let json = json_cache::json(&summary)?.into();
+        let entry = Arc::new(ListEntry { container, task, networks: Arc::clone(&networks), details, summary, json });
+        api.list_cache.insert(Arc::clone(&entry));
+        listed.push(entry);
     }
+    Ok(listed)
+}
+
+fn summarise(
+    api: &ApiContext,
+    container: &Status,
+    task: Option<&Task>,
+    details: &Details,
+    local: &LocalNetworks,
+    now: Timestamp,
+) -> ContainerSummary {
+    let mut entry = summary::summary(container, now);
+    if matches!(container.state, State::Running { .. }) {
+        let exposed = details::config(container, details, task).exposed_ports;
+        entry.ports = summary::ports(&exposed, endpoints::published(local, task));
+    }
+    let host = details::host_config(&details.spec, task);
+    entry.mounts = details::mounts(details, &host);
+    entry.host_config.network_mode = host.network_mode;
+    entry.network_settings.networks = task.map(|task| endpoints::networks(api, local, task)).unwrap_or_default();
+    restart_report::in_summary(api, container, entry)
+}
+
+async fn with_sizes(api: &ApiContext, entries: &[Arc<ListEntry>]) -> Result<Vec<ContainerSummary>, Error> {
+    let mut listed = Vec::from_iter(entries.iter().map(|entry| entry.summary.clone()));
+    size::add(api, &mut listed).await?;
     Ok(listed)
 }
 

@@ -11,6 +11,7 @@ mod exec;
 mod hijacked;
 mod inspect;
 mod list;
+mod list_cache;
 mod logs;
 mod restart_report;
 mod runs;
@@ -45,6 +46,7 @@ pub(crate) use self::exec::{
 };
 pub(crate) use self::inspect::inspect;
 pub(crate) use self::list::{all, list};
+pub(crate) use self::list_cache::ListCache;
 pub(crate) use self::logs::logs;
 pub(crate) use self::runs::{restart, start, start_with_daemon};
 pub(crate) use self::standalone::create;
@@ -156,6 +158,11 @@ async fn find_running(api: &ApiContext, name: &str) -> Result<Status, Error> {
 /// A container's task, while it is assigned to this node, and its effective configuration.
 async fn task_and_details(api: &ApiContext, container: &Status) -> Result<(Option<Task>, Details), Error> {
     let task = container.task.and_then(|task| api.agent.local_task(task));
-    let assigned = task.as_ref().map(|task| task.spec.container.clone()).unwrap_or_default();
-    Ok((task, api.runtime().details(&container.id, assigned).await.map_err(|error| runtime_error(&error))?))
+    let details = read_details(api, container, task.as_ref()).await?;
+    Ok((task, details))
+}
+
+async fn read_details(api: &ApiContext, container: &Status, task: Option<&Task>) -> Result<Details, Error> {
+    let assigned = task.map(|task| task.spec.container.clone()).unwrap_or_default();
+    api.runtime().details(&container.id, assigned).await.map_err(|error| runtime_error(&error))
 }

@@ -62,7 +62,7 @@ pub(super) fn summary(container: &Status, now: Timestamp) -> ContainerSummary {
 }
 
 /// `Up 9 seconds (healthy)`.
-fn status(container: &Status, now: Timestamp) -> String {
+pub(super) fn status(container: &Status, now: Timestamp) -> String {
     let since = |then: Timestamp| human_duration(now.duration_since(then).as_secs().max(0));
     match &container.state {
         State::Created => "Created".to_owned(),
