@@ -74,7 +74,7 @@ impl Swarm {
             let has_task = (number * SERVICES_PER_STACK + at).is_multiple_of(SERVICES_PER_TASK);
             let container = json!({
                 "Image": IMAGE,
-                "Command": ["sleep", "100000"],
+                "Command": ["sh", "-c", "exec nc -ll -p 80 -e true"],
                 "StopSignal": "SIGKILL",
                 "Secrets": [{ "SecretID": secret["ID"], "SecretName": stack, "File": file }],
                 "Configs": [{ "ConfigID": config["ID"], "ConfigName": stack, "File": file }],
