@@ -109,21 +109,25 @@ pub enum Kinship {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Census {
     last_owner: u32,
-    /// The searching task's among the preferred candidates.
-    own: u32,
+    /// The candidates of the searching task less those of others, without its reserved ports.
+    lead: i32,
 }
 
 impl Census {
     /// Notes the owner of candidate number `tried`, and returns what it is to the searching `task`.
     ///
-    /// A task that has half of the ports takes none from others. Nor does one that has yet to try its reserved ports.
+    /// A task that has half of the ports takes none from others. Nor does one that has yet to try its reserved ports. The estimate goes
+    /// on with each candidate: among the first sixteen alone, a task with a tenth of the ports has half in one search of 15,000.
     #[inline(always)]
     pub const fn meet(&mut self, task: u32, owner: u32, tried: u32) -> Kinship {
         let is_repeated = core::mem::replace(&mut self.last_owner, owner) == owner;
+        let is_reserved = tried.wrapping_sub(PREFERRED_TRIES + 1) < RESERVED_TRIES;
+        if !is_reserved {
+            self.lead = self.lead.wrapping_add(if owner == task { 1 } else { -1 });
+        }
         if owner == task {
-            self.own = self.own.wrapping_add((tried <= PREFERRED_TRIES) as u32);
             Kinship::SameTask
-        } else if tried <= PREFERRED_TRIES + RESERVED_TRIES || self.own >= PREFERRED_TRIES / 2 {
+        } else if tried <= PREFERRED_TRIES + RESERVED_TRIES || self.lead >= 0 {
             Kinship::SparedTask
         } else if is_repeated {
             Kinship::LargeTask
@@ -417,6 +421,20 @@ mod tests {
         let again = holder(UDP, OPEN, 1).stamp_after_request();
         let recipient = |stamp| SourcePortOwner { stamp, ..holder(UDP, OPEN, 0) }.recipient(0);
         assert_eq!([again, again.answered()].map(recipient), [Recipient::Owner, Recipient::BoundSocket]);
+    }
+
+    #[test]
+    fn a_task_with_few_ports_always_finds_one_of_a_task_with_many_and_never_the_reverse() {
+        let (small, large) = (1, 2);
+        let mut draws = (0..).map(|draw| slot(finish(mix(7, draw)), 100));
+        let mut takes_one = |task, percent_of_small| {
+            let mut census = Census::default();
+            (1..=MAX_TRIES).zip(&mut draws).any(|(tried, draw)| {
+                census.meet(task, if draw < percent_of_small { small } else { large }, tried) == LargeTask
+            })
+        };
+        assert!((0..20_000).all(|_| takes_one(small, 25)));
+        assert!(!(0..2000).any(|_| takes_one(large, 10)));
     }
 
     #[test]
