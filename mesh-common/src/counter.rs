@@ -51,7 +51,7 @@ numbered_enum! {
         NotLinear = 41,
         /// UDP and ICMP flows that found no free SNAT port, and took that of an idle flow.
         PortReclaimed = 42,
-        /// Frames for another node that left as plain TCP (tunnel TSO). They count as tunnelled too.
+        /// Frames for another node that left as plain TCP (tunnel TSO). Those that are no probes count as tunnelled too.
         TsoSent = 43,
         /// Such frames of other nodes whose headers were restored.
         TsoReceived = 44,

@@ -49,7 +49,7 @@ pub const LAYOUTS: &[Layout] = &[
     sleep::HeldPacket::LAYOUT,
     tso::Template::LAYOUT,
     tso::Context::LAYOUT,
-    tso::Backoff::LAYOUT,
+    tso::LastTrial::LAYOUT,
     flow::Flow::LAYOUT,
     flow::FlowSet::LAYOUT,
     flow::NewFlowRate::LAYOUT,
@@ -112,7 +112,7 @@ pub const LIMITS: &[Limit] = limits![
     DIALLED,
     TSO_SENDERS,
     TSO_RECEIVERS,
-    TSO_BLOCKED,
+    TSO_TRIALS,
     HELD_BYTES,
     HELD_PER_SECOND
 ];

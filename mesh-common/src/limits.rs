@@ -76,8 +76,8 @@ pub const DIALLED: u32 = 8_192;
 pub const TSO_SENDERS: u32 = 512;
 /// The same for the flows that it receives.
 pub const TSO_RECEIVERS: u32 = 2_048;
-/// Nodes that plain frames do not reach. An evicted one gets another trial early.
-pub const TSO_BLOCKED: u32 = 1_024;
+/// Nodes with which plain frames have been tried. An evicted one gets another probe early.
+pub const TSO_TRIALS: u32 = 1_024;
 /// Size of the ring buffer of packets to sleeping services. Clients repeat those that find it full.
 pub const HELD_BYTES: u32 = 262_144;
 /// Packets per second and sleeping service that the daemon gets. Clients repeat further ones.

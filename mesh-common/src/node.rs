@@ -98,6 +98,8 @@ pub mod peer_flag {
     pub const SENDS_ESP: u32 = 1;
     /// Its clear frames are dropped.
     pub const REQUIRES_ESP: u32 = 2;
+    /// Bulk data for it may leave as plain TCP, because the card that leads there segments TCP only outside a tunnel.
+    pub const SENDS_PLAIN: u32 = 4;
 }
 
 /// Bits of a value of `ECHOES`.
@@ -152,8 +154,6 @@ pub mod node_flag {
     pub const EGRESS_RULES: u16 = 16;
     /// Other nodes may send plain TCP: see [`crate::tso`].
     pub const TSO_RECEIVES: u16 = 32;
-    /// This node does so too, because the card of `uplink` segments TCP only outside a tunnel.
-    pub const TSO_SENDS: u16 = 64;
     /// All traffic with some node is encrypted, or is about to be. The VXLAN port carries ESP too.
     pub const ESP_PAIRS: u16 = 128;
     /// ESP travels in UDP (RFC 3948).

@@ -75,6 +75,7 @@ fn desired(nodes: usize, me: usize, tasks: &[Task]) -> Desired {
         nodes: (0..nodes)
             .filter(|node| *node != me)
             .map(|node| Member {
+                is_vxlan_only: false,
                 encryption: PairEncryption::Off,
                 name: name(node),
                 vtep: vtep(node),

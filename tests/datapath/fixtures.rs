@@ -257,6 +257,7 @@ impl Topology {
             },
             nodes: others(me)
                 .map(|node| Member {
+                    is_vxlan_only: false,
                     encryption: PairEncryption::Off,
                     name: name(node),
                     vtep: vtep(node),

@@ -76,9 +76,6 @@ impl Cluster {
             |_| NodeOptions { own_clock: true, root_disk: Some(DISK), meshd: meshd.cloned(), ..NodeOptions::default() };
         let nodes = Nodes::start_on(Testbed::new(&plan)?, &image::whoami(IMAGE)?, runs)?;
         nodes.form(3)?;
-        if has_tunnel_tso() {
-            nodes.nodes[0].meshctl(&["swarm", "update", "--tunnel-tso"])?;
-        }
         let publish = format!("{PORT}:7000");
         let replicas = NODES;
         let fixed = ["service", "create", "-d", "-q", "--name", "web", "--network", "net", "-p", &publish];

@@ -26,7 +26,7 @@ pub(crate) struct Drill {
     /// Use release builds, so that several drills fit on two cores.
     #[arg(long, conflicts_with = "package")]
     release: bool,
-    /// Switch tunnel TSO on, on cards that need it, and send requests that are large enough for it.
+    /// Use cards that need tunnel TSO, and send requests that are large enough for it.
     #[arg(long, conflicts_with = "from")]
     tunnel_tso: bool,
     #[command(flatten)]

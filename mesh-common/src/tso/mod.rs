@@ -12,7 +12,9 @@ pub const FIRST_PORT: u16 = 1024 - limits::TSO_SENDERS as u16;
 pub const SENDER_IDLE_SECONDS: u32 = 2;
 /// The same for a receiver's. It outlasts the sender's, so a delayed offer cannot replace a context that is in use.
 pub const RECEIVER_IDLE_SECONDS: u32 = 2 * SENDER_IDLE_SECONDS;
-/// The longest [`Backoff`].
+/// A frame that has reached a node vouches for the way for so long. That spares a stream of short transfers a probe each.
+pub const TRUST_SECONDS: u32 = 2;
+/// The longest backoff of a [`LastTrial`].
 pub const MAX_BACKOFF_SECONDS: u32 = 64;
 
 shared! {
@@ -46,28 +48,40 @@ shared! {
         pub pad: u32,
     }
 
-    /// The time in which a node gets no offer, because it has missed a trial: the value of `TSO_BLOCKED`.
-    pub struct Backoff {
-        /// Its start, in seconds since boot.
-        pub since: u32,
-        /// Its length.
-        pub seconds: u32,
+    /// How the last trial with a node has ended: the value of `TSO_TRIALS`.
+    pub struct LastTrial {
+        /// When, in seconds since boot.
+        pub at: u32,
+        /// For how long the node then gets no offer; 0 if the frame has arrived.
+        pub backoff_seconds: u32,
     }
 }
 
-impl Backoff {
-    /// Whether it has yet to end.
+impl LastTrial {
+    /// Of a frame that has arrived.
     #[inline(always)]
-    pub const fn lasts(self, now: u32) -> bool {
-        now.wrapping_sub(self.since) < self.seconds
+    pub const fn arrived(now: u32) -> Self {
+        Self { at: now, backoff_seconds: 0 }
     }
 
-    /// After a further lost trial. It begins short, because congestion loses frames too.
+    /// After a further lost frame. The backoff begins short, because congestion loses frames too.
     #[inline(always)]
     #[must_use]
-    pub const fn doubled(self, now: u32) -> Self {
-        let seconds = if self.seconds == 0 { 1 } else { 2 * self.seconds };
-        Self { since: now, seconds: if seconds < MAX_BACKOFF_SECONDS { seconds } else { MAX_BACKOFF_SECONDS } }
+    pub const fn lost(self, now: u32) -> Self {
+        let seconds = if self.backoff_seconds == 0 { 1 } else { 2 * self.backoff_seconds };
+        Self { at: now, backoff_seconds: if seconds < MAX_BACKOFF_SECONDS { seconds } else { MAX_BACKOFF_SECONDS } }
+    }
+
+    /// Whether the node gets no offer.
+    #[inline(always)]
+    pub const fn bars(self, now: u32) -> bool {
+        now.wrapping_sub(self.at) < self.backoff_seconds
+    }
+
+    /// Whether a flow may risk its own frame.
+    #[inline(always)]
+    pub const fn vouches(self, now: u32) -> bool {
+        self.backoff_seconds == 0 && now.wrapping_sub(self.at) < TRUST_SECONDS
     }
 }
 
@@ -160,6 +174,8 @@ pub struct Data {
     pub needs_vxlan: bool,
     /// Whether the peer or the port is out of use.
     pub is_barred: bool,
+    /// Whether a plain frame has just reached the peer.
+    pub is_vouched_for: bool,
 }
 
 /// How data leaves.
@@ -169,6 +185,8 @@ pub enum Form {
     Vxlan,
     /// In VXLAN, with an offer.
     Offer,
+    /// In VXLAN with an offer, behind a plain copy. Nothing is lost if the copy does not arrive.
+    Probe,
     /// Plain, to see whether that arrives.
     Trial,
     /// Plain.
@@ -243,13 +261,15 @@ impl Sender {
             Self::PLAIN => (phase | epoch, if data.needs_vxlan { Form::Vxlan } else { Form::Plain }),
             _ if data.is_barred => (Self::OFFERING | epoch, Form::Vxlan),
             // Only a GSO frame shows what the card makes of it.
-            Self::KNOWN if data.is_gso && !data.needs_vxlan => (Self::TRYING | epoch, Form::Trial),
+            Self::KNOWN if data.is_gso && !data.needs_vxlan => {
+                (Self::TRYING | epoch, if data.is_vouched_for { Form::Trial } else { Form::Probe })
+            }
             _ => (phase | epoch, Form::Offer),
         };
         (Self::new(head, now, if is_before(next, data.end) { data.end } else { next }), form)
     }
 
-    /// Takes an answer in. Also returns whether the frame on trial is lost: its data has arrived, but only as a retransmission.
+    /// Takes an answer in. Also returns whether the frame on trial is lost: its data has arrived, but only in VXLAN.
     #[inline(always)]
     pub const fn answered(self, signal: Signal, ack: u32, trial_end: u32) -> (Self, bool) {
         let (phase, is_lost) = match self.phase() {

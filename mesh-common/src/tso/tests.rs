@@ -40,14 +40,14 @@ struct World {
     sender: (u64, usize),
     receiver: (u64, usize),
     trial_end: u32,
-    backoff: Backoff,
+    last_trial: LastTrial,
     wire: Vec<(u32, Packet)>,
     /// Of a hundred packets.
     loss: u32,
     max_delay: u32,
     is_closed: bool,
     /// Frames by [`Form`].
-    sent: [u32; 4],
+    sent: [u32; 5],
 }
 
 impl World {
@@ -80,14 +80,19 @@ impl World {
             self.sender = (Sender(self.sender.0).taken(seq, now).0, flow);
         }
         if self.sender.1 == flow {
-            let is_barred = self.backoff.lasts(now) && !Sender(self.sender.0).is_plain();
-            let data = Data { seq, end: seq.wrapping_add(1), is_gso: true, needs_vxlan: false, is_barred };
+            let is_barred = self.last_trial.bars(now) && !Sender(self.sender.0).is_plain();
+            let is_vouched_for = self.last_trial.vouches(now);
+            let data =
+                Data { seq, end: seq.wrapping_add(1), is_gso: true, needs_vxlan: false, is_barred, is_vouched_for };
             (Sender(self.sender.0), form) = Sender(self.sender.0).send(&data, now);
-            self.trial_end = if form == Form::Trial { data.end } else { self.trial_end };
+            self.trial_end = if matches!(form, Form::Probe | Form::Trial) { data.end } else { self.trial_end };
         }
         self.sent[form as usize] += 1;
-        if !self.is_closed || matches!(form, Form::Vxlan | Form::Offer) {
-            self.transmit(Packet::Data { flow, seq, form, epoch: Sender(self.sender.0).epoch() });
+        let frames = if form == Form::Probe { &[Form::Trial, Form::Offer][..] } else { &[form] };
+        for &form in frames {
+            if !self.is_closed || matches!(form, Form::Vxlan | Form::Offer) {
+                self.transmit(Packet::Data { flow, seq, form, epoch: Sender(self.sender.0).epoch() });
+            }
         }
         form
     }
@@ -103,10 +108,10 @@ impl World {
                 assert_eq!(self.receiver.1, flow, "a frame got the headers of another flow");
                 self.receiver.0 = state.arrived(now).0;
             }
-            Form::Offer | Form::Vxlan => {}
+            Form::Offer | Form::Vxlan | Form::Probe => {}
         }
         let own = &mut self.flows[flow];
-        own.received.insert(seq);
+        own.received.extend((!is_before(seq, own.expected)).then_some(seq));
         while own.received.remove(&own.expected) {
             own.expected = own.expected.wrapping_add(1);
         }
@@ -119,10 +124,11 @@ impl World {
 
     fn acknowledge(&mut self, flow: usize, ack: u32, signal: Signal) {
         if self.sender.1 == flow && signal.answer() != 0 {
-            let (state, is_lost) = Sender(self.sender.0).answered(signal, ack, self.trial_end);
+            let (before, now) = (Sender(self.sender.0), self.now());
+            let (state, is_lost) = before.answered(signal, ack, self.trial_end);
             self.sender.0 = state.0;
-            if is_lost || state.is_plain() {
-                self.backoff = if is_lost { self.backoff.doubled(self.now()) } else { Backoff::ZERO };
+            if is_lost || state.is_plain() && !before.is_plain() {
+                self.last_trial = if is_lost { self.last_trial.lost(now) } else { LastTrial::arrived(now) };
             }
         }
         if is_before(self.flows[flow].acked, ack) {
@@ -131,8 +137,8 @@ impl World {
     }
 
     /// Lets these flows send for so many seconds, and returns the frames by form.
-    fn run(&mut self, active: &[usize], seconds: u32) -> [u32; 4] {
-        self.sent = [0; 4];
+    fn run(&mut self, active: &[usize], seconds: u32) -> [u32; 5] {
+        self.sent = [0; 5];
         for _ in 0..seconds * STEPS {
             self.step += 1;
             for (_, packet) in Vec::from_iter(self.wire.extract_if(.., |(due, _)| *due <= self.step)) {
@@ -162,15 +168,25 @@ impl World {
 
 #[test]
 fn a_flow_goes_plain_after_two_round_trips() {
-    assert_eq!(World::new(0).run(&[0], 2), [0, 3, 1, 2 * STEPS - 4]);
+    assert_eq!(World::new(0).run(&[0], 2), [0, 3, 1, 0, 2 * STEPS - 4]);
 }
 
 #[test]
-fn a_closed_port_costs_one_frame_a_minute() {
+fn a_closed_port_costs_one_probe_a_minute_and_no_frame_of_a_flow() {
     let mut world = World { is_closed: true, ..World::new(0) };
-    assert_eq!(world.run(&[0], MAX_BACKOFF_SECONDS / 2)[Form::Trial as usize..], [6, 0]);
+    assert_eq!(world.run(&[0], MAX_BACKOFF_SECONDS / 2)[Form::Probe as usize..], [6, 0, 0]);
     world.run(&[0], MAX_BACKOFF_SECONDS);
-    assert_eq!(world.run(&[0], 3 * MAX_BACKOFF_SECONDS)[Form::Trial as usize..], [3, 0]);
+    assert_eq!(world.run(&[0], 3 * MAX_BACKOFF_SECONDS)[Form::Probe as usize..], [3, 0, 0]);
+    assert_eq!(world.flows[0].repeated, None);
+}
+
+#[test]
+fn only_a_frame_that_has_just_arrived_spares_a_flow_its_probe() {
+    for (age, probes_and_trials) in [(0, [0, 1]), (TRUST_SECONDS, [1, 0])] {
+        let mut world = World::new(0);
+        world.last_trial = LastTrial::arrived(world.now() - age);
+        assert_eq!(world.run(&[0], 1)[Form::Probe as usize..Form::Plain as usize], probes_and_trials);
+    }
 }
 
 #[test]
@@ -204,7 +220,7 @@ fn in_any_history_frames_keep_their_flow_and_connections_go_on() {
         assert!(world.flows.iter().all(|it| it.acked == it.next), "seed {seed}");
         world.is_closed = false;
         world.run(&[1], MAX_BACKOFF_SECONDS + RECEIVER_IDLE_SECONDS);
-        assert_eq!(world.run(&[1], 1), [0, 0, 0, STEPS], "seed {seed}");
+        assert_eq!(world.run(&[1], 1), [0, 0, 0, 0, STEPS], "seed {seed}");
     }
 }
 

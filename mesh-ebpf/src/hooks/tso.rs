@@ -1,8 +1,6 @@
 //! The receiving half of [tunnel TSO](mesh_common::tso). It notes the signals of VXLAN frames, and turns plain frames back into VXLAN.
 //! It decides nothing: the flow cache and `overlay` then check those like any other.
 
-use core::mem::offset_of;
-
 use aya_ebpf::bindings::__sk_buff;
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::counter::Counter;
@@ -16,9 +14,8 @@ use mesh_common::parse::Bytes as _;
 use mesh_common::tso::{self, Receiver, Sender, Signal, Template};
 
 use crate::kernel::{bpf, maps};
-use crate::output::ecn;
 use crate::output::ip::Head;
-use crate::output::tso::{Shared, has_plain_flags, read, readdress, set_blocked};
+use crate::output::tso::{Shared, has_plain_flags, note_trial, read, restore_headers};
 use crate::packet::frame::{End, Frame, IpHeader, frame, outer_len};
 use crate::packet::{Packet as _, TcPacket};
 
@@ -86,7 +83,7 @@ fn note_answer(context: Shared, template: &Template, signal: Signal, ack: u32) {
         && context.change(before.0, after.0)
         && (is_lost || after.is_plain() && !before.is_plain())
     {
-        set_blocked(&template.peer, is_lost);
+        note_trial(&template.peer, is_lost);
     }
 }
 
@@ -115,12 +112,7 @@ fn restore<O: IpHeader>(mut packet: TcPacket, config: &NodeConfig, slot: u32) ->
         let before = context.state();
         context.change(before, Receiver(before).arrived(now).0)
     });
-    // Routers mark congestion in the frame itself.
-    let class_flow = template.class_flow | u32::from(ecn::class(&packet)? & ecn::FIELD) << 20;
-    let head = Head { class_flow, payload_len, proto: proto::TCP, ttl: template.vni_ttl as u8 };
-    readdress(&mut packet, head, [&peer, &config.vtep], [&template.src, &template.dst], (template.ports(), [0; 2]))?;
-    packet.write(0, &template.macs.to_ne_bytes())?;
-    packet.write(offset_of!(EthHeader, src) + 2, &(template.macs_ports as u32).to_ne_bytes())?;
+    restore_headers(&mut packet, template, [&peer, &config.vtep], payload_len)?;
     wrap(packet, config, &template.peer, template.vni_ttl >> 8)?;
     maps::count(Counter::TsoReceived);
     Ok(())

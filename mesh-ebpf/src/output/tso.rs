@@ -10,10 +10,10 @@ use aya_ebpf::macros::btf_map;
 use mesh_common::addr::Addr;
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
-use mesh_common::header::{EthAddrs, Ipv4Header, Ipv6Header, TcpHeader, proto, tcp_flag};
-use mesh_common::node::{Node, NodeConfig, node_flag};
+use mesh_common::header::{EthAddrs, EthHeader, Ipv4Header, Ipv6Header, TcpHeader, proto, tcp_flag};
+use mesh_common::node::{Node, NodeConfig, peer_flag};
 use mesh_common::parse::{Bytes as _, ETH_LEN};
-use mesh_common::tso::{self, Backoff, Context, Data, Form, Receiver, Sender, Signal, Template};
+use mesh_common::tso::{self, Context, Data, Form, LastTrial, Receiver, Sender, Signal, Template};
 use mesh_common::{checksum, limits};
 
 use super::{ecn, ip};
@@ -27,11 +27,13 @@ static TSO_SENDERS: Array<Context, { limits::TSO_SENDERS as usize }> = Array::ne
 #[btf_map]
 static TSO_RECEIVERS: Array<Context, { limits::TSO_RECEIVERS as usize }> = Array::new();
 #[btf_map]
-static TSO_BLOCKED: LruHashMap<Addr, Backoff, { limits::TSO_BLOCKED as usize }> = LruHashMap::new();
+static TSO_TRIALS: LruHashMap<Addr, LastTrial, { limits::TSO_TRIALS as usize }> = LruHashMap::new();
 
 /// Results of [`send_plain`] above those that are a [`Signal`]: the frame is plain and ready to leave, or it is spoilt.
 pub(super) const SENT: u32 = 0x100;
 pub(super) const FAILED: u32 = 0x200;
+/// Or'ed with the epoch of an offer: a plain copy leaves first.
+const PROBE: u32 = 0x400;
 
 /// An element of either table.
 #[derive(Clone, Copy)]
@@ -100,20 +102,19 @@ pub(crate) fn read<'a, I: IpHeader>(
     Some((inner, packet.view(at + I::L4)?))
 }
 
-/// Notes that plain frames do not reach a node, or that they do.
+/// Notes how a trial with a node has ended.
 #[inline(always)]
-pub(crate) fn set_blocked(peer: &Addr, is_blocked: bool) {
-    let _busy = if is_blocked {
-        TSO_BLOCKED.insert(peer, backoff(peer).doubled(bpf::second()), 0)
-    } else {
-        TSO_BLOCKED.remove(peer)
-    };
+pub(crate) fn note_trial(peer: &Addr, is_lost: bool) {
+    let now = bpf::second();
+    let trial =
+        if is_lost { last_trial(peer).copied().unwrap_or(LastTrial::ZERO).lost(now) } else { LastTrial::arrived(now) };
+    let _busy = TSO_TRIALS.insert(peer, trial, 0);
 }
 
 #[inline(always)]
-fn backoff(peer: &Addr) -> Backoff {
+fn last_trial(peer: &Addr) -> Option<&'static LastTrial> {
     // SAFETY: plain bytes of a map element.
-    TSO_BLOCKED.get_ptr(peer).map_or(Backoff::ZERO, |backoff| unsafe { *backoff })
+    TSO_TRIALS.get_ptr(peer).map(|trial| unsafe { &*trial })
 }
 
 /// Makes a frame for a node plain if the two have agreed on that, and else returns the [`Signal`] for its VXLAN header.
@@ -126,15 +127,26 @@ pub(super) extern "C" fn send_plain(skb: *mut __sk_buff, node: *const Node, vni:
     let data = segment::<Ipv4Header>(&packet, vni, &mut template);
     let Some((seq, len)) = data.or_else(|| segment::<Ipv6Header>(&packet, vni, &mut template)) else { return 0 };
     let answer = answer(&template).0;
-    if len == 0 || config.flags & node_flag::TSO_SENDS == 0 || node.ifindex != config.uplink {
+    if len == 0 || node.flags & peer_flag::SENDS_PLAIN == 0 {
         return answer.into();
     }
     let needs_vxlan = answer != 0 || events::is_enabled();
-    let data = Data { seq, end: seq.wrapping_add(len), is_gso: packet.is_segmented(), needs_vxlan, is_barred: false };
-    match decide(&template, data) {
-        SENT if rewrite(packet, node, config, &template).is_err() => FAILED,
-        decided => decided | u32::from(answer),
+    let data = Data {
+        seq,
+        end: seq.wrapping_add(len),
+        is_gso: packet.is_segmented(),
+        needs_vxlan,
+        is_barred: false,
+        is_vouched_for: false,
+    };
+    let decided = decide(&template, data) | u32::from(answer);
+    if decided & (SENT | PROBE) != 0 && rewrite(packet, node, config, &template).is_err() {
+        return FAILED;
     }
+    if decided & PROBE != 0 && send_copy(packet, node, &template).is_err() {
+        return FAILED;
+    }
+    decided & !PROBE
 }
 
 /// The sequence number of a TCP frame, and the length of its data if that may travel plain.
@@ -159,7 +171,7 @@ fn answer(template: &Template) -> Signal {
     if is_due && context.change(before, after.0) { signal } else { Signal::NONE }
 }
 
-/// [`SENT`], or the epoch of an offer, or 0. After a lost race the frame is ordinary VXLAN.
+/// [`SENT`], or the epoch of an offer with or without [`PROBE`], or 0. After a lost race the frame is ordinary VXLAN.
 #[inline(always)]
 fn decide(template: &Template, mut data: Data) -> u32 {
     let slot = tso::slot(template.ports());
@@ -175,11 +187,15 @@ fn decide(template: &Template, mut data: Data) -> u32 {
         return 0;
     }
     let state = if is_free { Sender(before).taken(data.seq, now) } else { Sender(before) };
+    if !state.is_plain()
+        && let Some(trial) = last_trial(&template.peer)
+    {
+        (data.is_barred, data.is_vouched_for) = (trial.bars(now), trial.vouches(now));
+    }
     // The replies of a published port would look like plain frames.
-    data.is_barred = maps::is_claimed((tso::FIRST_PORT + slot as u16).to_be_bytes())
-        || !state.is_plain() && backoff(&template.peer).lasts(now);
+    data.is_barred |= maps::is_claimed((tso::FIRST_PORT + slot as u16).to_be_bytes());
     let (after, form) = state.send(&data, now);
-    if form == Form::Trial {
+    if matches!(form, Form::Probe | Form::Trial) {
         // SAFETY: a field of a map element.
         unsafe { (*context.0).trial_end = data.end };
     }
@@ -192,6 +208,7 @@ fn decide(template: &Template, mut data: Data) -> u32 {
     match form {
         Form::Vxlan => 0,
         Form::Offer => after.epoch().into(),
+        Form::Probe => PROBE | u32::from(after.epoch()),
         Form::Trial | Form::Plain => SENT,
     }
 }
@@ -214,9 +231,34 @@ fn rewrite(mut packet: TcPacket, node: &Node, config: &NodeConfig, template: &Te
     Ok(())
 }
 
+/// Sends a copy of a plain frame, and gives the frame its own headers back.
+#[inline(always)]
+fn send_copy(mut packet: TcPacket, node: &Node, template: &Template) -> Result<(), DropReason> {
+    packet.send_copy(node.ifindex);
+    let outer = if node.vtep.is_v4() { size_of::<Ipv4Header>() } else { size_of::<Ipv6Header>() };
+    let payload_len = (packet.len() - (ETH_LEN + outer) as u32) as u16;
+    restore_headers(&mut packet, template, [&node.source, &node.vtep], payload_len)
+}
+
+/// Gives a plain frame between these nodes the headers of its flow.
+#[inline(always)]
+pub(crate) fn restore_headers(
+    packet: &mut TcPacket,
+    template: &Template,
+    nodes: [&Addr; 2],
+    payload_len: u16,
+) -> Result<(), DropReason> {
+    // Routers mark congestion in the frame itself.
+    let class_flow = template.class_flow | u32::from(ecn::class(packet)? & ecn::FIELD) << 20;
+    let head = ip::Head { class_flow, payload_len, proto: proto::TCP, ttl: template.vni_ttl as u8 };
+    readdress(packet, head, nodes, [&template.src, &template.dst], (template.ports(), [0; 2]))?;
+    packet.write(0, &template.macs.to_ne_bytes())?;
+    packet.write(offset_of!(EthHeader, src) + 2, &(template.macs_ports as u32).to_ne_bytes())
+}
+
 /// Gives a TCP frame another IP header, other ports and another urgent pointer. The prefix of a mapped address adds nothing to a checksum.
 #[inline(always)]
-pub(crate) fn readdress(
+fn readdress(
     packet: &mut TcPacket,
     head: ip::Head,
     old: [&Addr; 2],

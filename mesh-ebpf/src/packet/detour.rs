@@ -36,6 +36,13 @@ impl TcPacket {
         unsafe { bpf_clone_redirect(self.skb, self.ifindex(), BPF_F_INGRESS.into()) == 0 }
     }
 
+    /// Sends a copy out of an interface. One that finds no room there is lost, as on the wire.
+    #[inline(always)]
+    pub(crate) fn send_copy(&mut self, ifindex: u32) {
+        // SAFETY: the helper takes the valid context.
+        unsafe { bpf_clone_redirect(self.skb, ifindex, 0) };
+    }
+
     /// Notes the frame's interface for [`Self::return_to_origin`]. The priority survives `lo`.
     #[inline(always)]
     pub(crate) fn note_origin(&mut self) {

@@ -171,6 +171,7 @@ fn desired(size: Size) -> Result<Desired> {
     }
     let nodes = (0..OTHER_NODES)
         .map(|number| Member {
+            is_vxlan_only: false,
             encryption: PairEncryption::Off,
             name: node(number),
             vtep: vtep(number),

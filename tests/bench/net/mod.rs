@@ -116,7 +116,10 @@ fn start(link: Link, server_cpu: usize) -> Result<Vec<(&'static str, World)>> {
     ];
     // With XDP, a virtio card gets no large frames of any kind, as on the wire `vm`.
     if link == Link::Virtio {
-        worlds.push(("TSO", swarms::mesh(link, &[], &["--tunnel-tso"], None).context("mesh with tunnel TSO")?));
+        worlds.push((
+            "VXLAN",
+            swarms::mesh(link, &[], &["--tunnel-tso=false"], None).context("mesh without tunnel TSO")?,
+        ));
     } else {
         worlds.push(("XDP", swarms::mesh(link, &["--xdp=on"], &[], None).context("mesh with XDP")?));
     }
@@ -156,7 +159,7 @@ fn measure(worlds: &[(&'static str, World)], rows: &[Vec<Row>], rounds: usize) -
 /// Swarm's own figures, and ratios within each round.
 fn markdown(link: Link, rows: &[Row], figures: &Figures) -> String {
     let ratios = [("mesh", "Swarm"), ("XDP", "Swarm"), ("released", "Swarm"), ("mesh", "hosts")];
-    let ratios = [&ratios[..], &[("TSO", "Swarm"), ("TSO", "hosts"), ("TSO", "mesh"), ("ufw", "mesh")]].concat();
+    let ratios = [&ratios[..], &[("mesh", "VXLAN"), ("ufw", "mesh")]].concat();
     let ratios = Vec::from_iter(ratios.into_iter().filter(|(name, _)| figures.keys().any(|(_, world)| world == name)));
     let titles = String::from_iter(ratios.iter().map(|(above, below)| format!(" {above} / {below} |")));
     let mut text = format!("| wire `{}` | Swarm |{titles}\n|---|---|{}\n", link.name(), "---|".repeat(ratios.len()));

@@ -64,9 +64,9 @@ fn becomes_plain(cluster: &Cluster, ends: &[TcpStream; 2]) -> bool {
     })
 }
 
-fn checksum_errors(ns: &Netns) -> u64 {
-    let said = ns.run(["nstat", "-asjz", "TcpInCsumErrors"]).unwrap().stdout;
-    serde_json::from_str::<serde_json::Value>(&said).unwrap()["kernel"]["TcpInCsumErrors"].as_u64().unwrap()
+fn kernel_counter(ns: &Netns, name: &str) -> u64 {
+    let said = ns.run(["nstat", "-asjz", name]).unwrap().stdout;
+    serde_json::from_str::<serde_json::Value>(&said).unwrap()["kernel"][name].as_u64().unwrap()
 }
 
 /// Makes the wire cut frames and fill their checksums in, as a card does, and the receivers verify them.
@@ -93,7 +93,7 @@ fn check_all_paths(underlay_v6: bool, arguments: &[&str]) {
             assert!(becomes_plain(&cluster, &ends), "to {to}, cut: {is_cut}");
         }
     }
-    assert_eq!([task, &client.ns, &cluster.tasks[0].ns].map(checksum_errors), [0; 3]);
+    assert_eq!([task, &client.ns, &cluster.tasks[0].ns].map(|ns| kernel_counter(ns, "TcpInCsumErrors")), [0; 3]);
     assert_no_drops(&cluster);
 }
 
@@ -175,6 +175,36 @@ fn a_connection_outlasts_a_forgetful_firewall_and_a_closed_port() {
     exchange(&open());
     let trials = counts(&cluster, "TsoSent").iter().sum::<u64>() - before.iter().sum::<u64>();
     assert!(trials <= 4, "{trials}");
+}
+
+#[test]
+fn a_closed_port_or_a_strict_firewall_costs_no_frame_of_a_task() {
+    for rule in ["-p tcp --dport 4789 -j DROP", "-m conntrack --ctstate INVALID -j DROP"] {
+        let (cluster, listener) = start(false, TC);
+        firewall(&cluster, rule);
+        cluster.bed.wire.sysctl("net/netfilter/nf_conntrack_tcp_loose", "0").unwrap();
+        let client = &cluster.tasks[1].ns;
+        for to in cluster.state.tasks[0].addresses() {
+            let (ends, probes) = (connect(client, to, &listener), counts(&cluster, "TsoSent")[1]);
+            // One message at a time overfills no queue.
+            let has_probed = |_: &_| {
+                let mut message = noise(20_000)?;
+                for _ in 0..10 {
+                    (&ends[0]).write_all(&message)?;
+                    (&ends[1]).read_exact(&mut message)?;
+                }
+                Ok(counts(&cluster, "TsoSent")[1] > probes)
+            };
+            cluster.meshd[1].wait_until("send a probe", has_probed).unwrap();
+            // A busy machine repeats segments that were only late, and the receiver reports those (RFC 2883).
+            let lost = || {
+                kernel_counter(client, "TcpRetransSegs")
+                    .saturating_sub(kernel_counter(client, "TcpExtTCPDSACKRecvSegs"))
+            };
+            cluster.meshd[1].wait_until("lose no segment", |_| Ok(lost() == 0)).unwrap();
+        }
+        assert_eq!(counts(&cluster, "TsoReceived"), [0, 0], "{rule}");
+    }
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Tunnel TSO as an operator meets it: the advice, the comparison, the setting, and a closed port.
+//! Tunnel TSO as an operator meets it: the default, the comparison, a closed port, and the setting.
 
 use harness::nodes::Nodes;
 use harness::{Plan, Wire, image, servers};
@@ -9,7 +9,7 @@ use super::turns;
 const IMAGE: &str = "localhost/shell:1";
 
 #[test]
-fn doctor_advises_the_setting_which_then_carries_what_compare_measures() {
+fn bulk_data_travels_plain_without_a_setting_and_a_closed_port_is_no_warning() {
     let _turns = turns::<1>();
     let plan = Plan { wire: Wire::Virtio, ..Plan::default() };
     let nodes = Nodes::start(&plan, &image::shell(IMAGE).unwrap()).unwrap();
@@ -29,10 +29,6 @@ fn doctor_advises_the_setting_which_then_carries_what_compare_measures() {
     let task_ns = peer.adopt("task", inspect("{{.State.Pid}}").parse().unwrap()).unwrap();
     let _servers = [&peer.ns, &task_ns].map(|ns| servers::iperf3(ns, 5201).unwrap());
 
-    for report in ["doctor", "datapath status --interval-ms 10"] {
-        let said = command(report).attempt().unwrap().stdout;
-        assert!(said.contains("try `meshctl swarm update --tunnel-tso`, or raise its MTU from 1500"), "{said}");
-    }
     let peers = format!("--host-peer {} --task-peer {address}", peer.ip4);
     let compare = |task| format!("datapath compare --rounds 1 -o json --task {task} {peers} -- iperf3 -n 20M -c {{}}");
     let sent = || {
@@ -42,17 +38,23 @@ fn doctor_advises_the_setting_which_then_carries_what_compare_measures() {
         let counters = nodes.nodes[0].dump("COUNTERS").unwrap();
         counters.iter().find(|it| it["name"] == "TsoSent").unwrap()["count"].as_u64().unwrap()
     };
-    assert_eq!(sent(), 0);
     assert!(command(&compare("node2.1")).attempt().unwrap().stderr.contains("does not run on this node"));
 
-    meshctl("swarm update --tunnel-tso");
     nodes.until("frames leave plain", |_| Ok(sent() > 100)).unwrap();
-    assert!(meshctl("doctor").contains("so bulk transfers try plain TCP"));
+    assert!(meshctl("doctor").contains("so bulk transfers use plain TCP"));
     nodes.bed.wire.sysctl("net/bridge/bridge-nf-call-iptables", "1").unwrap();
     nodes.bed.wire.run(words("iptables -A FORWARD -p tcp --dport 4789 -j DROP")).unwrap();
-    let is_named = |_: &Nodes| Ok(sent() > 0 && meshctl("doctor").contains("plain TCP did not reach 192.0.2.2"));
+    let is_named = |_: &Nodes| Ok(sent() > 0 && meshctl("doctor").contains("plain TCP does not reach 192.0.2.2"));
     nodes.until("doctor names the closed port", is_named).unwrap();
-    assert!(meshctl("datapath status --interval-ms 10").contains("plain TCP did not reach 192.0.2.2"));
+    assert!(meshctl("datapath status --interval-ms 10").contains("plain TCP does not reach 192.0.2.2"));
+    let said = meshctl("doctor");
+    assert!(said.lines().any(|line| line.starts_with("ok") && line.contains("does not reach")), "{said}");
+
     meshctl("swarm update --tunnel-tso=false");
-    nodes.until("doctor forgets it", |_| Ok(!meshctl("doctor").contains("did not reach"))).unwrap();
+    nodes.until("doctor forgets it", |_| Ok(!meshctl("doctor").contains("does not reach"))).unwrap();
+    assert_eq!(sent(), sent());
+    for report in ["doctor", "datapath status --interval-ms 10"] {
+        let said = command(report).attempt().unwrap().stdout;
+        assert!(said.contains("try `meshctl swarm update --tunnel-tso`, or raise its MTU from 1500"), "{said}");
+    }
 }

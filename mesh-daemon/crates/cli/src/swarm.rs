@@ -231,7 +231,7 @@ pub(super) struct Settings {
     /// UDP port to carry encrypted traffic in, usually 4500 (0 for plain ESP, IP protocol 50).
     #[arg(long, value_name = "PORT")]
     esp_udp_port: Option<u16>,
-    /// Send bulk TCP between nodes as plain TCP to the data path port, where cards cannot segment VXLAN.
+    /// Send bulk TCP between nodes as plain TCP where cards cannot segment VXLAN (default: between private addresses).
     #[arg(long, num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     tunnel_tso: Option<bool>,
 }

@@ -62,8 +62,8 @@ pub const RESPONSES: &str = "RESPONSES";
 pub const UNANSWERED: &str = "UNANSWERED";
 /// The contexts of tunnel TSO, by direction.
 pub const TSO_CONTEXTS: [&str; 2] = ["TSO_SENDERS", "TSO_RECEIVERS"];
-/// The nodes that have missed a trial of tunnel TSO.
-pub const TSO_BLOCKED: &str = "TSO_BLOCKED";
+/// How the last trial of tunnel TSO with each node has ended.
+pub const TSO_TRIALS: &str = "TSO_TRIALS";
 /// Settings of `trace` and `capture`.
 pub const WATCH: &str = "WATCH";
 /// Perf buffers of `trace`.
@@ -88,20 +88,8 @@ pub const CACHE_VERSIONS_SECTION: &str = ".data.versions";
 pub const NEW_FLOW_RATE: &str = "NEW_FLOW_RATE";
 /// Pinned maps that cannot be dumped.
 const NOT_DUMPED: [&str; 14] = [
-    GENERATION,
-    WATCH,
-    EVENTS,
-    CAPTURED,
-    CALLS,
-    DATAGRAMS,
-    GATE,
-    VERDICTS,
-    PROBE,
-    ECHOES,
-    DIALLED,
-    RESPONSES,
-    UNANSWERED,
-    TSO_BLOCKED,
+    GENERATION, WATCH, EVENTS, CAPTURED, CALLS, DATAGRAMS, GATE, VERDICTS, PROBE, ECHOES, DIALLED, RESPONSES,
+    UNANSWERED, TSO_TRIALS,
 ];
 
 /// A map that could not be used.

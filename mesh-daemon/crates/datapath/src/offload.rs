@@ -15,7 +15,7 @@ const JUMBO_MTU: u32 = 8000;
 /// A blocked port is reported for so long after the last bulk transfer has tried it.
 const BLOCKED_MEMORY: Duration = Duration::from_mins(10);
 
-/// What an operator should know if the uplink has such a card.
+/// What an operator should know if the uplink has such a card. Nothing is lost in any case, so it is never a warning.
 pub async fn finding(pins: &Pins, config: &NodeConfig, uplink: &str) -> Option<Finding> {
     let facts = Observer::open().ok()?.list(&BTreeSet::new()).await.ok()?;
     let mtu = facts.interfaces.get(uplink).filter(|_| facts.segments_only_plain(uplink))?.mtu;
@@ -23,21 +23,17 @@ pub async fn finding(pins: &Pins, config: &NodeConfig, uplink: &str) -> Option<F
         return Some(Finding::ok(CHECK, advice(uplink, mtu, facts::max_mtu(uplink).await.unwrap_or(0))));
     }
     let blocked = sightings::blocked_within(pins, BLOCKED_MEMORY).unwrap_or_default();
-    if blocked.is_empty() {
-        return Some(Finding::ok(
-            CHECK,
-            format!("{uplink} cannot segment TCP in a tunnel, so bulk transfers try plain TCP"),
-        ));
-    }
     let (nodes, port) =
         (Vec::from_iter(blocked.iter().map(ToString::to_string)), u16::from_be_bytes(config.vxlan_port));
-    Some(Finding::warning(
-        CHECK,
-        format!("plain TCP did not reach {} in the last bulk transfers, which used VXLAN", nodes.join(", ")),
+    let found = if nodes.is_empty() {
+        format!("{uplink} cannot segment TCP in a tunnel, so bulk transfers use plain TCP where that arrives")
+    } else {
+        let nodes = nodes.join(", ");
         format!(
-            "open {port}/tcp between the nodes; a firewall that requires a handshake or changes ports, or a card that clears the urgent pointer (Hyper-V may), rules `--tunnel-tso` out"
-        ),
-    ))
+            "plain TCP does not reach {nodes}, so bulk transfers use VXLAN: they may be faster with {port}/tcp open between the nodes"
+        )
+    };
+    Some(Finding::ok(CHECK, found))
 }
 
 fn advice(name: &str, mtu: u32, max_mtu: u32) -> String {
@@ -48,7 +44,9 @@ fn advice(name: &str, mtu: u32, max_mtu: u32) -> String {
         ..=9000 => format!(", or raise its MTU from {mtu} to at most {max_mtu} if the network carries that"),
         _ => format!(", or raise its MTU from {mtu} if the network carries more"),
     };
-    format!("{found}, which slows bulk transfers between nodes: try `meshctl swarm update --tunnel-tso`{jumbo}")
+    format!(
+        "{found}, which slows bulk transfers between nodes: unless they are encrypted, try `meshctl swarm update --tunnel-tso`{jumbo}"
+    )
 }
 
 #[test]

@@ -10,11 +10,11 @@ use aya::maps::{HashMap, MapData};
 use etherparse::{IpNumber, PacketBuilder};
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::header::{VxlanHeader, ether_type, proto};
-use mesh_common::tso::Backoff;
+use mesh_common::tso::LastTrial;
 use socket2::Socket;
 
 use super::Pins;
-use super::maps::{self, DIALLED, ECHOES, TSO_BLOCKED};
+use super::maps::{self, DIALLED, ECHOES, TSO_TRIALS};
 use super::observability::dissect::ip;
 use super::responses::uptime;
 use super::sockets::packet_socket;
@@ -34,9 +34,10 @@ pub fn dialled_ago(pins: &Pins, links: impl Iterator<Item = Mac>) -> Option<Dura
 
 /// The nodes that have missed three trials of tunnel TSO in a row, the last within this time.
 pub fn blocked_within(pins: &Pins, time: Duration) -> Option<Vec<IpAddr>> {
-    let map: HashMap<MapData, Addr, Backoff> = maps::open(pins, TSO_BLOCKED).ok()?.try_into().ok()?;
+    let map: HashMap<MapData, Addr, LastTrial> = maps::open(pins, TSO_TRIALS).ok()?.try_into().ok()?;
     let since = uptime().saturating_sub(time).as_secs();
-    let recent = map.iter().map_while(Result::ok).filter(|(_, it)| u64::from(it.since) >= since && it.seconds >= 4);
+    let recent =
+        map.iter().map_while(Result::ok).filter(|(_, it)| u64::from(it.at) >= since && it.backoff_seconds >= 4);
     Some(recent.map(|(vtep, _)| ip(vtep)).collect())
 }
 

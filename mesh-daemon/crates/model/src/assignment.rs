@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::cluster::{PublishedAt, RecoveryProof};
-use super::encryption::{Encrypt, Onset};
+use super::encryption::{Encrypt, Onset, is_public};
 use super::endpoint::{Endpoint, EndpointMode, Port};
 use super::firewall::Rules;
 use super::id::{NetworkId, NodeId, ServiceId, TaskId};
@@ -83,8 +83,8 @@ pub struct TunnelSettings {
     /// The UDP port that carries ESP, if any.
     pub udp_port: Option<NonZeroU16>,
     /// The value of [`super::cluster::TUNNEL_TSO_LABEL`].
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub tunnel_tso: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tunnel_tso: Option<bool>,
     /// The pairs of nodes that encrypt.
     #[serde(skip_serializing_if = "Encrypt::is_auto")]
     pub encrypt: Encrypt,
@@ -94,6 +94,14 @@ pub struct TunnelSettings {
     /// Whether the swarm [is a rehearsal](super::cluster::Cluster::is_rehearsal).
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_rehearsal: bool,
+}
+
+impl TunnelSettings {
+    /// Whether bulk TCP between these tunnel endpoints may travel as plain TCP. On the internet, that could be taken for an attack.
+    #[must_use]
+    pub fn allows_plain(&self, ends: [IpAddr; 2]) -> bool {
+        self.tunnel_tso.unwrap_or_else(|| !ends.into_iter().any(is_public))
+    }
 }
 
 /// The parts of a service that load balancing and DNS need.

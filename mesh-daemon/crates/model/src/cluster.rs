@@ -35,7 +35,7 @@ pub const PUBLISHED_AT_LABEL: &str = "mesh.published-at";
 /// Cluster label with the UDP port that carries ESP (RFC 3948). Without it, or with 0, ESP is IP protocol 50.
 pub const ESP_UDP_PORT_LABEL: &str = "mesh.esp-udp-port";
 
-/// Cluster label that lets bulk TCP between nodes travel as plain TCP.
+/// Cluster label that says whether bulk TCP between nodes may travel as plain TCP. Without it, that may between private addresses.
 pub const TUNNEL_TSO_LABEL: &str = "mesh.tunnel-tso";
 
 /// The label of a swarm that was recovered while its original ran. It has the address of a manager of that.
@@ -65,9 +65,9 @@ pub fn esp_udp_port(labels: &super::meta::Labels) -> Result<Option<NonZeroU16>, 
 /// # Errors
 ///
 /// If its value is neither true nor false.
-pub fn tunnel_tso(labels: &super::meta::Labels) -> Result<bool, String> {
-    let Some(text) = labels.get(TUNNEL_TSO_LABEL) else { return Ok(false) };
-    let value = text.trim().to_lowercase().parse();
+pub fn tunnel_tso(labels: &super::meta::Labels) -> Result<Option<bool>, String> {
+    let Some(text) = labels.get(TUNNEL_TSO_LABEL) else { return Ok(None) };
+    let value = text.trim().to_lowercase().parse().map(Some);
     value.map_err(|_| format!("label {TUNNEL_TSO_LABEL} must be true or false, not {text:?}"))
 }
 

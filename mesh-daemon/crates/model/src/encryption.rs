@@ -116,7 +116,7 @@ pub fn unable<'a>(nodes: impl Iterator<Item = &'a Node>) -> Option<String> {
 }
 
 /// Whether an address lies outside those of RFC 1918, RFC 6598 and RFC 4193, loopback, link-local, and the ranges for documentation.
-fn is_public(address: IpAddr) -> bool {
+pub(crate) fn is_public(address: IpAddr) -> bool {
     let is_private = match address.to_canonical() {
         IpAddr::V4(v4) => {
             let is_shared = matches!(v4.octets(), [100, 64..128, ..]);

@@ -28,7 +28,7 @@ pub(super) fn local_node(facts: &NodeFacts, assignments: &Assignments) -> LocalN
         uplinks: vec![facts.host.uplink.clone()],
         vtep: facts.vtep,
         vxlan_port: facts.port,
-        tunnel_tso: assignments.settings().tunnel_tso,
+        tunnel_tso: assignments.settings().allows_plain([facts.vtep; 2]),
         ingress_vni: Some(INGRESS_VNI),
         addresses,
         floating: floating.map(|cidr| cidr.address).collect(),

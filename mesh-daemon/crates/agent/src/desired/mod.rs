@@ -370,6 +370,7 @@ fn members(assignments: &Assignments, facts: &NodeFacts) -> Vec<Member> {
             addresses: member.addresses.clone(),
             salt: member.salt,
             public_key,
+            is_vxlan_only: !assignments.settings().allows_plain([facts.vtep, vtep]),
             encryption: facts.stages.get(&member.id).copied().unwrap_or_default(),
         })
     });

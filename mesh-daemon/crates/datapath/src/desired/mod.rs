@@ -135,6 +135,9 @@ pub struct Member {
     /// How far all traffic with it is encrypted.
     #[serde(default)]
     pub encryption: PairEncryption,
+    /// Whether it gets no plain TCP, in spite of [`LocalNode::tunnel_tso`].
+    #[serde(skip)]
+    pub is_vxlan_only: bool,
 }
 
 /// An overlay network.

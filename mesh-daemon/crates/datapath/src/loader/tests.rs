@@ -58,7 +58,7 @@ fn of_the_daemon() -> BTreeMap<&'static str, Shape> {
     shapes.insert(maps::DIALLED, Shape { key: 6, value: 4, capacity: limits::DIALLED });
     shapes.insert(maps::RESPONSES, Shape { key: 8, value: 64, capacity: limits::RESPONSES });
     shapes.insert(maps::UNANSWERED, Shape { key: 4, value: 16, capacity: limits::UNANSWERED });
-    shapes.insert(maps::TSO_BLOCKED, Shape { key: 16, value: 8, capacity: limits::TSO_BLOCKED });
+    shapes.insert(maps::TSO_TRIALS, Shape { key: 16, value: 8, capacity: limits::TSO_TRIALS });
     let contexts = |capacity| Shape { key: 4, value: size_of::<mesh_common::tso::Context>() as u32, capacity };
     shapes.extend(maps::TSO_CONTEXTS.into_iter().zip([limits::TSO_SENDERS, limits::TSO_RECEIVERS].map(contexts)));
     shapes.insert(maps::HELD, Shape { key: 0, value: 0, capacity: limits::HELD_BYTES });

@@ -67,7 +67,6 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
         ),
         (node_flag::EGRESS_RULES, desired.node.egress.iter().any(|rules| rules.links.is_none() && !rules.is_empty())),
         (node_flag::TSO_RECEIVES, desired.node.tunnel_tso),
-        (node_flag::TSO_SENDS, desired.node.tunnel_tso && facts.lacks_tunnel_tso),
         (node_flag::FIREWALL, !desired.node.ban.is_empty()),
     ];
     tables.config.insert(
@@ -149,6 +148,8 @@ fn render_nodes(
     // As the kernel's VXLAN: firewalls expect these, and clouds keep some others for themselves.
     let ports = facts.ephemeral_ports.unwrap_or(EPHEMERAL_PORTS);
     let (source_port_first, source_ports) = (ports.first, ports.count() - 1);
+    let uplink = desired.node.uplinks.first().and_then(|name| facts.interfaces.get(name));
+    let plain_card = uplink.filter(|_| desired.node.tunnel_tso && facts.lacks_tunnel_tso).map(|card| card.ifindex);
     for member in &desired.nodes {
         let Some(number) = numbers.get(member.name.as_str()).copied() else { continue };
         tables.vteps.insert(VtepKey { addr: addr(member.vtep) }, number);
@@ -170,6 +171,9 @@ fn render_nodes(
                 node.next_hop = path.next_hop;
                 node.source_mac = path.source_mac;
                 node.mtu = path.mtu;
+                if Some(path.ifindex) == plain_card && !member.is_vxlan_only {
+                    node.flags |= peer_flag::SENDS_PLAIN;
+                }
             }
             None => waiting.push(Unresolved::Path { node: member.name.clone(), vtep: member.vtep }),
         }

@@ -189,7 +189,7 @@ impl AssignmentSet {
         let labels = &cluster.spec.annotations.labels;
         let settings = TunnelSettings {
             udp_port: esp_udp_port(labels).unwrap_or_default(),
-            tunnel_tso: tunnel_tso(labels) == Ok(true),
+            tunnel_tso: tunnel_tso(labels).unwrap_or_default(),
             encrypt: cluster.encrypt(),
             has_esp_transport: labels.contains_key(ESP_UDP_PORT_LABEL),
             is_rehearsal: cluster.is_rehearsal(),

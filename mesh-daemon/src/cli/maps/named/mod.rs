@@ -227,9 +227,9 @@ pub(super) fn flag_names(map: &str) -> Option<&'static [(u32, &'static str)]> {
         "BACKENDS" => flag_names!(service::backend_flag: DRAINING, SUBSTITUTES),
         "NETWORKS" => flag_names!(node::network_flag: INTERNAL, LOCAL, ISOLATED),
         "NODE" => {
-            flag_names!(node::node_flag: SHARED_PORT, SOLE_UPLINK, FIREWALL, PEER_LINKS, EGRESS_RULES, TSO_RECEIVES, TSO_SENDS, ESP_PAIRS, ESP_IN_UDP)
+            flag_names!(node::node_flag: SHARED_PORT, SOLE_UPLINK, FIREWALL, PEER_LINKS, EGRESS_RULES, TSO_RECEIVES, ESP_PAIRS, ESP_IN_UDP)
         }
-        "NODES" => flag_names!(node::peer_flag: SENDS_ESP, REQUIRES_ESP),
+        "NODES" => flag_names!(node::peer_flag: SENDS_ESP, REQUIRES_ESP, SENDS_PLAIN),
         "ROUTES" | "SCOPED_ROUTES" => flag_names!(route::route_flag: OVERLAY),
         _ => return None,
     })
