@@ -10,7 +10,7 @@ use mesh_common::maglev;
 use mesh_common::service::{ServiceKey, Slot};
 use mesh_daemon::datapath::Desired;
 use mesh_daemon::datapath::desired::{
-    Endpoint, LocalNode, Member, Network, PairEncryption, Port, Protocol, ReturnPath, Scope, Service,
+    Endpoint, Group, LocalNode, Member, Network, PairEncryption, Port, Protocol, ReturnPath, Scope, Service,
 };
 use mesh_daemon::datapath::facts::{Facts, Interface, Path};
 use mesh_daemon::datapath::render::render;
@@ -51,8 +51,16 @@ fn desired(nodes: usize, me: usize, tasks: &[Task]) -> Desired {
     let mut endpoints: Vec<_> = tasks.iter().map(endpoint).collect();
     let turn = me % endpoints.len().max(1);
     endpoints.rotate_left(turn);
+    let services = vec![Service {
+        name: "web".to_owned(),
+        network: "net".to_owned(),
+        vips: vec![[10, 0, 9, 250].into()],
+        ports: vec![Port::new(Protocol::Tcp, 80, 8080)],
+        return_path: ReturnPath::Tunnel,
+        ..Service::default()
+    }];
     let desired = Desired {
-        access: Default::default(),
+        floating: Vec::new(),
         version: 0,
         node: LocalNode {
             name: name(me),
@@ -83,7 +91,8 @@ fn desired(nodes: usize, me: usize, tasks: &[Task]) -> Desired {
                 salt: None,
                 public_key: None,
             })
-            .collect(),
+            .collect::<Vec<_>>()
+            .into(),
         networks: vec![Network {
             name: "net".to_owned(),
             vni: VNI,
@@ -92,16 +101,9 @@ fn desired(nodes: usize, me: usize, tasks: &[Task]) -> Desired {
             subnets: Vec::new(),
             internal: false,
             scope: Scope::Swarm,
-        }],
-        services: vec![Service {
-            name: "web".to_owned(),
-            network: "net".to_owned(),
-            vips: vec![[10, 0, 9, 250].into()],
-            ports: vec![Port::new(Protocol::Tcp, 80, 8080)],
-            return_path: ReturnPath::Tunnel,
-            ..Service::default()
-        }],
-        endpoints,
+        }]
+        .into(),
+        groups: Group { services, endpoints, ..Group::default() }.alone(),
     };
     assert_eq!(desired.check(), Ok(()));
     desired
@@ -216,7 +218,7 @@ proptest! {
         for me in 0..nodes {
             let of = |count: u8, slots: u32, before: &Tables| {
                 let mut desired = desired(nodes, me, &tasks(count));
-                desired.services[0].slots = named.then_some(slots);
+                std::sync::Arc::make_mut(desired.groups.get_mut(&0).unwrap()).services[0].slots = named.then_some(slots);
                 render(&desired, &facts(nodes, &tasks(count)), FLOW_SETS, before).0
             };
             let before = of(few, 256, &Tables::default());

@@ -13,8 +13,8 @@ use mesh_daemon::access_rule::AccessRule;
 use mesh_daemon::datapath::Desired;
 use mesh_daemon::datapath::desired::access::{Access, Publisher, Sleeper, Workload};
 use mesh_daemon::datapath::desired::{
-    EgressRules, Endpoint, LocalNode, Member, Network, PairEncryption, Port, PortRange, Protocol, ReturnPath, Scope,
-    Service, Subnet,
+    EgressRules, Endpoint, Group, LocalNode, Member, Network, PairEncryption, Port, PortRange, Protocol, ReturnPath,
+    Scope, Service, Subnet,
 };
 use mesh_daemon::datapath::esp::{Device, EspConfig};
 use mesh_daemon::datapath::facts::{Facts, Interface, Path};
@@ -235,6 +235,7 @@ impl Topology {
             subnets: subnets.iter().map(|subnet| subnet.parse().unwrap()).collect(),
             ..network(name, *vni)
         });
+        let endpoints = self.tasks.iter().enumerate().map(|(at, task)| endpoint(at, task, me)).collect();
         Desired {
             version: 0,
             node: LocalNode {
@@ -265,11 +266,11 @@ impl Topology {
                     salt: None,
                     public_key: None,
                 })
-                .collect(),
-            networks: [network("red", RED), network("blue", BLUE)].into_iter().chain(more).collect(),
-            services: self.services.clone(),
-            endpoints: self.tasks.iter().enumerate().map(|(at, task)| endpoint(at, task, me)).collect(),
-            access: self.access(),
+                .collect::<Vec<_>>()
+                .into(),
+            networks: [network("red", RED), network("blue", BLUE)].into_iter().chain(more).collect::<Vec<_>>().into(),
+            floating: BOTH.map(|family| ip(&family.node(FLOATING))).to_vec(),
+            groups: Group { services: self.services.clone(), endpoints, access: self.access() }.alone(),
         }
     }
 
@@ -301,12 +302,10 @@ impl Topology {
             ports: ports.iter().map(|port| (port.protocol, port.published)).collect(),
             rule: rule(name),
         });
-        let floating = BOTH.map(|family| ip(&family.node(FLOATING))).to_vec();
         Access {
             workloads: tasks.chain(services).collect(),
             publishers: publishers.chain(self.host_ports.clone()).collect(),
             sleepers: self.sleepers.clone(),
-            floating,
         }
     }
 

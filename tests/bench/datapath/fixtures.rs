@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -14,7 +15,7 @@ use mesh_common::addr::Mac;
 use mesh_common::counter::Counter;
 use mesh_common::flow::NewFlowRate;
 use mesh_daemon::datapath::desired::{
-    Endpoint, LocalNode, Member, Network, PairEncryption, Port, Protocol, ReturnPath, Scope, Service,
+    Endpoint, Group, LocalNode, Member, Network, PairEncryption, Port, Protocol, ReturnPath, Scope, Service,
 };
 use mesh_daemon::datapath::facts::{Facts, Interface, Path};
 use mesh_daemon::datapath::maps::Maps;
@@ -113,7 +114,9 @@ impl Fixture {
         ensure!(waiting.is_empty(), "the benchmark's fixture waits for {waiting:?}");
         let mut written = Tables::default();
         maps.write(plan(&written, &tables), &mut written)?;
-        desired.endpoints.push(far(size.services * size.backends, "far0".to_owned()));
+        for group in desired.groups.values_mut() {
+            Arc::make_mut(group).endpoints.push(far(size.services * size.backends, "far0".to_owned()));
+        }
         let (scaled, _) = render::render(&desired, &facts(&desired, links), maps.flow_sets(), &tables);
         Ok(Self {
             ebpf,
@@ -181,7 +184,7 @@ fn desired(size: Size) -> Result<Desired> {
         })
         .collect();
     Ok(Desired {
-        access: access(&endpoints, size.rules),
+        floating: Vec::new(),
         version: 0,
         node: LocalNode {
             name: "here".to_owned(),
@@ -201,7 +204,7 @@ fn desired(size: Size) -> Result<Desired> {
             secrets: Vec::new(),
             esp: Default::default(),
         },
-        nodes,
+        nodes: Arc::new(nodes),
         networks: vec![Network {
             name: "net".to_owned(),
             vni: VNI,
@@ -210,9 +213,9 @@ fn desired(size: Size) -> Result<Desired> {
             subnets: Vec::new(),
             internal: false,
             scope: Scope::Swarm,
-        }],
-        services,
-        endpoints,
+        }]
+        .into(),
+        groups: Group { access: access(&endpoints, size.rules), services, endpoints }.alone(),
     })
 }
 

@@ -7,6 +7,7 @@ use harness::clients::{Ping, PingResult, ping};
 use harness::meshd::{Cluster, Meshd, State, TaskSpec, put_task};
 use harness::{Netns, Plan, servers};
 use mesh_daemon::datapath::attach::AttachOptions;
+use mesh_daemon::datapath::desired::Group;
 use mesh_daemon::datapath::maps::Maps;
 use mesh_daemon::datapath::reconcile::Datapath;
 use mesh_daemon::datapath::{Desired, Pins, toml_file};
@@ -118,7 +119,8 @@ fn the_maps_follow_a_change_that_arrives_while_the_verifier_runs() {
     cluster.meshd[0].kill().unwrap();
     let meshd = &cluster.meshd[0];
     let (pins, desired) = (Pins::new(&meshd.pins), toml_file::read(&meshd.file).unwrap());
-    let mut newer = Some(Desired { endpoints: desired.endpoints[..1].to_vec(), ..desired.clone() });
+    let first_task = Group { endpoints: desired.endpoints().take(1).cloned().collect(), ..Group::default() };
+    let mut newer = Some(Desired { groups: first_task.alone(), ..desired.clone() });
     let (before, mut seen) = (programs(&cluster, 0), Vec::new());
     let next = async || {
         seen.push((Maps::open(&pins).unwrap().tables().unwrap().endpoints.len(), programs(&cluster, 0) == before));

@@ -62,14 +62,14 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use self::assignments::Running;
 use self::assignments::payloads::{Leader, Payloads};
-use self::assignments::{Running, storage};
 use self::container::{host_names, throttle};
 use self::datapath::DatapathDriver;
 use self::datapath::adoption::Adoption;
 use self::datapath::applied_version::AppliedVersion;
 use self::desired::status::publish_desired;
-use self::desired::{NodeFacts, desired};
+use self::desired::{Derivation, NodeFacts};
 use self::floating::{Eligibility, Floating};
 use self::network::dns::TaskDns;
 use self::network::veth::VethManager;
@@ -212,7 +212,7 @@ impl Agent {
         let (mut adoption, mut upstreams) = (Adoption::new(worker.running_before()), desired::Upstreams::default());
         worker.follow(&running.assignments.tasks, false);
         let (mut links, mut inbox) = (links.subscribe(), Vec::new());
-        let mut names = TaskDns::new(&config, snapshot.dns.writer());
+        let (mut names, mut derivation) = (TaskDns::new(&config, snapshot.dns.writer()), Derivation::default());
         loop {
             let standing = snapshot.standing();
             running.follow_standing(standing, &mut worker);
@@ -233,11 +233,10 @@ impl Agent {
                 let stages = encryption::stages(&assignments, own.node, &steps.borrow_and_update());
                 let stale = upstreams.follow(&assignments, &gossip_state, tokio::time::Instant::now());
                 let facts = NodeFacts { port, stale, ..facts(own, salt, &running.keys, stages) };
-                let (now, omitted) = desired(&assignments, &facts, &linked, &gossip_state, running.version);
+                let (now, omitted) = derivation.follow(&assignments, &facts, &linked, &gossip_state, running.version);
                 publish_desired(&snapshot.desired.writer(), facts.stages, omitted, &gossip_state, &assignments);
-                set_if_changed(&wanted, Some(now));
+                set_if_changed(&wanted, Some(Arc::new(now)));
             }
-            stop.run_until_cancelled(tokio::time::sleep(storage::throttle_delay(&running.assignments))).await;
             tokio::select! {
                 count = incoming.recv_many(&mut inbox, SESSION_QUEUE) => match count {
                     0 => break,
@@ -279,7 +278,7 @@ fn supervise(
     config: &AgentConfig,
     session: Session,
     driver: DatapathDriver,
-    wants: watch::Receiver<Option<mesh_datapath::Desired>>,
+    wants: watch::Receiver<Option<Arc<mesh_datapath::Desired>>>,
     ending: &CancellationToken,
 ) -> JoinSet<()> {
     let mut running = JoinSet::new();
@@ -308,7 +307,7 @@ fn supervise(
 /// peers, the input of that component, and the steps towards encryption that the probes have led to.
 fn start_gossip(
     config: &AgentConfig,
-    wants: watch::Receiver<Option<mesh_datapath::Desired>>,
+    wants: watch::Receiver<Option<Arc<mesh_datapath::Desired>>>,
     links: task_network::TaskLinks,
     components: &mut JoinSet<()>,
     ending: &CancellationToken,

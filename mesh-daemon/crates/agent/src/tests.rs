@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use imbl::OrdMap;
 use mesh_cluster::rpc::{Code, MAX_MESSAGE, PayloadChunk, RpcError, async_trait};
 use mesh_model::assignment::{AssignedTask, Assignments};
 use mesh_model::container::{ConfigReference, FileTarget};
@@ -63,15 +64,16 @@ fn payloads(manager: Manager) -> (Payloads, watch::Sender<Leader>, Arc<Manager>)
 #[tokio::test(start_paused = true)]
 async fn a_config_is_fetched_once_for_all_tasks_and_forgotten_with_the_last() {
     let (payloads, _leads, manager) = payloads(Manager::default());
-    let mut tasks: BTreeMap<_, _> = (1..=20).map(|number| (TaskId::from_u128(number), task(number))).collect();
+    let mut tasks: OrdMap<TaskId, AssignedTask> =
+        (1..=20).map(|number| (TaskId::from_u128(number), task(number))).collect();
     let container = task(1).task.spec.container;
     let need = || async { payloads.of(&container, |_| {}).await.unwrap()[&PayloadId::Config(CONFIG)].data.clone() };
     payloads.follow(&tasks);
     let all = futures_util::future::join_all((0..20).map(|_| need())).await;
     assert!(all.iter().all(|data| data.0 == b"0123456789"));
     assert_eq!(manager.asked.load(Ordering::SeqCst), 3, "pieces of one config");
-    for assigned in tasks.values_mut().skip(1) {
-        assigned.task.status.state = TaskState::Failed;
+    for id in (2..=20).map(TaskId::from_u128) {
+        tasks[&id].task.status.state = TaskState::Failed;
     }
     payloads.follow(&tasks);
     need().await;
@@ -115,7 +117,7 @@ async fn assignments_are_saved_without_secrets_and_a_torn_file_is_only_lost() {
     assert_eq!((assignments.networks.len(), assignments.members.len(), assignments.tasks.len()), (3, 2, 2));
     let mut sent = assignments.clone();
     let login = Some(Payload(b"{\"password\":\"hunter2\"}".to_vec()));
-    sent.tasks.values_mut().for_each(|assigned| assigned.task.spec.registry_auth.clone_from(&login));
+    assignments.tasks.keys().for_each(|id| sent.tasks[id].task.spec.registry_auth.clone_from(&login));
     let (changed, changes) = watch::channel(());
     drop(changed);
     storage::save_on_change(path.clone(), watch::channel(sent).1, changes).await;
@@ -129,14 +131,14 @@ async fn assignments_are_saved_without_secrets_and_a_torn_file_is_only_lost() {
 }
 
 #[test]
-fn changes_of_backends_are_appended_and_a_torn_one_is_only_lost() {
+fn changes_are_appended_and_a_torn_one_is_only_lost() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("assignments.json");
     fs::write(&path, include_str!("stored/assignments.json")).unwrap();
     let (mut assignments, mut written, mut rewrites) = (storage::load(&path).unwrap(), None, 0);
     for id in (1..200).map(TaskId::from_u128) {
         let (before, old) = (assignments.clone(), fs::read(&path).unwrap());
-        let (_, backend) = assignments.backends.pop_first().unwrap();
+        let backend = assignments.backends.remove(before.backends.keys().next().unwrap()).unwrap();
         assignments.backends.entry(id).or_insert(backend).id = id;
         written = Some(storage::save(&path, assignments.clone(), written).unwrap());
         assert_eq!(storage::load(&path).unwrap(), assignments);
@@ -149,6 +151,11 @@ fn changes_of_backends_are_appended_and_a_torn_one_is_only_lost() {
         }
     }
     assert!((2..40).contains(&rewrites), "{rewrites}");
+    let written = storage::save(&path, assignments.clone(), None).ok();
+    let (old, service) = (fs::read(&path).unwrap(), *assignments.services.keys().next().unwrap());
+    assignments.services[&service].name.push('2');
+    let written = storage::save(&path, assignments.clone(), written).ok();
+    assert!(fs::read(&path).unwrap().starts_with(&old) && storage::load(&path).unwrap() == assignments);
     assignments.tasks.clear();
     storage::save(&path, assignments.clone(), written).unwrap();
     assert_eq!(serde_json::from_slice::<Assignments>(&fs::read(&path).unwrap()).unwrap(), assignments);
@@ -158,18 +165,19 @@ fn changes_of_backends_are_appended_and_a_torn_one_is_only_lost() {
 async fn packets_flow_as_before_until_it_is_known_whose_the_running_containers_are() {
     let ids = |numbers: &[u128]| numbers.iter().map(|number| TaskId::from_u128(*number)).collect::<BTreeSet<_>>();
     let map = |numbers: &[u128]| ids(numbers).into_iter().map(|id| (id, ())).collect::<BTreeMap<_, _>>();
+    let tasks = |numbers: &[u128]| OrdMap::<TaskId, ()>::from(map(numbers));
     let mut adoption = Adoption::new(ids(&[1, 2]));
-    assert!(!adoption.is_complete(&map(&[]), false, &map(&[])), "nothing is known");
+    assert!(!adoption.is_complete(&tasks(&[]), false, &map(&[])), "nothing is known");
     tokio::time::sleep(Duration::from_hours(1)).await;
-    assert!(!adoption.is_complete(&map(&[]), false, &map(&[])), "no manager has spoken");
-    assert!(!adoption.is_complete(&map(&[1]), false, &map(&[1])), "another that runs is not known");
-    assert!(!adoption.is_complete(&map(&[1]), true, &map(&[])), "its link is looked for");
-    assert!(adoption.is_complete(&map(&[1]), true, &map(&[1])));
+    assert!(!adoption.is_complete(&tasks(&[]), false, &map(&[])), "no manager has spoken");
+    assert!(!adoption.is_complete(&tasks(&[1]), false, &map(&[1])), "another that runs is not known");
+    assert!(!adoption.is_complete(&tasks(&[1]), true, &map(&[])), "its link is looked for");
+    assert!(adoption.is_complete(&tasks(&[1]), true, &map(&[1])));
     let mut adoption = Adoption::new(ids(&[1]));
-    assert!(!adoption.is_complete(&map(&[1]), false, &map(&[])), "known from before");
+    assert!(!adoption.is_complete(&tasks(&[1]), false, &map(&[])), "known from before");
     adoption.wait_for_timeout().await;
-    assert!(adoption.is_complete(&map(&[1]), false, &map(&[])), "its link does not come");
-    assert!(Adoption::new(ids(&[])).is_complete(&map(&[]), false, &map(&[])), "a new node");
+    assert!(adoption.is_complete(&tasks(&[1]), false, &map(&[])), "its link does not come");
+    assert!(Adoption::new(ids(&[])).is_complete(&tasks(&[]), false, &map(&[])), "a new node");
 }
 
 #[test]
@@ -213,7 +221,7 @@ async fn a_task_enters_its_slot_once_the_unwanted_ones_have_left_it() {
     use futures_util::FutureExt as _;
     let (slots, id) = (super::slots::Slots::default(), TaskId::from_u128);
     let enters = |number, name| slots.enter(id(number), name, &Places::default(), |_| {}).now_or_never().is_some();
-    let mut tasks: BTreeMap<_, _> = (1..=4).map(|number| (id(number), task(number))).collect();
+    let mut tasks: OrdMap<TaskId, AssignedTask> = (1..=4).map(|number| (id(number), task(number))).collect();
     slots.follow(&tasks);
     assert!(enters(1, "db.1.a") && enters(2, "db.1.b"), "both are wanted");
     tasks.remove(&id(1));
@@ -241,7 +249,8 @@ async fn a_stopping_task_holds_up_the_writers_of_a_volume_that_its_service_has_l
         slots.enter(id(number), name, &Places(vec![volume.into()]), |_| {}).now_or_never().is_some()
     };
     let others = [(3, 3, "data"), (4, 4, "data"), (5, 5, "other")];
-    let mut tasks: BTreeMap<_, _> = [(1, 1, "data"), (2, 1, "data")].into_iter().chain(others).map(writer).collect();
+    let mut tasks: OrdMap<TaskId, AssignedTask> =
+        [(1, 1, "data"), (2, 1, "data")].into_iter().chain(others).map(writer).collect();
     slots.follow(&tasks);
     assert!(enters(1, "db.1.a", "data"));
     tasks.get_mut(&id(1)).unwrap().task.desired_state = TaskState::Shutdown;
@@ -250,13 +259,15 @@ async fn a_stopping_task_holds_up_the_writers_of_a_volume_that_its_service_has_l
     tasks.extend([writer((2, 1, "new"))]);
     slots.follow(&tasks);
     assert!(!enters(4, "pg.1.d", "data"), "the service was updated");
-    tasks.retain(|task, _| *task > id(2));
+    tasks = tasks.into_iter().filter(|(task, _)| *task > id(2)).collect();
     slots.follow(&tasks);
     assert!(!enters(4, "pg.1.d", "data") && enters(5, "web.1.e", "other"), "the service was removed");
     slots.release(id(1));
     assert!(enters(4, "pg.1.d", "data"));
 
-    let mut tasks = BTreeMap::from([(6, 6, "v{{.Task.Slot}}"), (7, 6, "v{{.Task.Slot}}"), (8, 8, "v2")].map(writer));
+    let mut tasks = OrdMap::<TaskId, AssignedTask>::from_iter(
+        [(6, 6, "v{{.Task.Slot}}"), (7, 6, "v{{.Task.Slot}}"), (8, 8, "v2")].map(writer),
+    );
     tasks.get_mut(&id(7)).unwrap().task.slot = 2;
     slots.follow(&tasks);
     assert!(enters(6, "shard.1.f", "v1") && enters(7, "shard.2.g", "v2"));
@@ -310,7 +321,7 @@ async fn replicas_of_an_exclusive_service_share_no_volume() {
         (id(number), assigned)
     };
     let enters = |number, name| slots.enter(id(number), name, &data, |_| {}).now_or_never().is_some();
-    let mut tasks = BTreeMap::from([(1, 2), (2, 1)].map(writer));
+    let mut tasks = OrdMap::<TaskId, AssignedTask>::from_iter([(1, 2), (2, 1)].map(writer));
     slots.follow(&tasks);
     assert!(enters(1, "db.2.a") && !enters(2, "db.1.b"));
     tasks.get_mut(&id(1)).unwrap().task.desired_state = TaskState::Shutdown;

@@ -4,6 +4,7 @@
 
 use std::io;
 use std::os::fd::AsRawFd as _;
+use std::sync::OnceLock;
 
 use nix::libc;
 
@@ -85,8 +86,12 @@ fn text(words: &[u32]) -> String {
     words.iter().flat_map(|word| word.to_ne_bytes()).take_while(|byte| *byte != 0).map(char::from).collect()
 }
 
-/// The features of this kernel, in the order of their bits.
-fn names(link: &str) -> io::Result<Vec<String>> {
+/// The features of this kernel, in the order of their bits. Any link tells them.
+fn names(link: &str) -> io::Result<&'static [String]> {
+    static NAMES: OnceLock<Vec<String>> = OnceLock::new();
+    if let Some(names) = NAMES.get() {
+        return Ok(names);
+    }
     let mut info = [GSSET_INFO, 0, 1 << FEATURE_NAMES, 0, 0];
     // SAFETY: a word for the size of the one set that is asked for.
     unsafe { ethtool(link, &mut info) }?;
@@ -94,7 +99,7 @@ fn names(link: &str) -> io::Result<Vec<String>> {
     let mut words = [vec![GSTRINGS, FEATURE_NAMES, count], vec![0; NAME_WORDS * count as usize]].concat();
     // SAFETY: room for all names, whose number is a constant of the kernel.
     unsafe { ethtool(link, &mut words) }?;
-    Ok(words[3..].chunks(NAME_WORDS).map(text).collect())
+    Ok(NAMES.get_or_init(|| words[3..].chunks(NAME_WORDS).map(text).collect()))
 }
 
 /// # Safety

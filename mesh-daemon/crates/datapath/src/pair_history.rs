@@ -1,13 +1,16 @@
 //! Keeps what `PAIRS` and `CALLS` have recorded in the last minutes, by name, and keeps those maps from filling up.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use mesh_base::access_rule::{OTHERS_NAME, OUTSIDE_NAME, UNKNOWN_NAME};
 use mesh_common::access::{CallKey, OUTSIDE, PairKey, UNKNOWN, outcome};
 use mesh_common::limits;
 
-use super::desired::access::{Access, identity};
+use super::desired::Groups;
+use super::desired::access::identity;
 use super::maps::{CALLS, Maps, MapsError};
 use super::observability::dissect::ip;
 
@@ -29,6 +32,8 @@ const MAX_CALLS: usize = 2 * limits::CALLS as usize;
 #[derive(Default)]
 pub struct PairHistory {
     names: BTreeMap<u64, String>,
+    /// The groups whose names are among those.
+    learnt: Groups,
     /// The elements of the map at the last sample.
     sampled: BTreeMap<PairKey, u64>,
     /// None before the first sample.
@@ -67,16 +72,22 @@ impl PairHistory {
         self.sampled_at.is_some()
     }
 
-    /// Learns names. Those of rows stay known after their tasks have ended.
-    pub fn learn(&mut self, access: &Access) {
-        let workloads = access.workloads.iter().map(|it| &it.name);
-        let present: BTreeSet<_> = workloads.chain(access.publishers.iter().map(|it| &it.name)).collect();
-        if self.names.len() > present.len() + 3 * MAX_ROWS {
+    /// Learns the names of the groups that are new or have changed. Those of rows stay known after their tasks have ended.
+    pub fn learn(&mut self, groups: &Groups) {
+        if self.names.len() > self.learnt.len() + 3 * MAX_ROWS {
             let used: BTreeSet<_> = self.rows.keys().flat_map(|key| [key.source, key.destination]).collect();
             self.names.retain(|identity, _| used.contains(identity));
+            self.learnt.clear();
         }
-        for name in present {
-            self.names.entry(identity(name)).or_insert_with(|| name.clone());
+        self.learnt.retain(|number, group| groups.get(number).is_some_and(|now| Arc::ptr_eq(now, group)));
+        if self.learnt.len() == groups.len() {
+            return;
+        }
+        for (number, group) in groups {
+            let Entry::Vacant(entry) = self.learnt.entry(*number) else { continue };
+            for (name, _) in entry.insert(Arc::clone(group)).access.owners() {
+                self.names.entry(identity(name)).or_insert_with(|| name.to_owned());
+            }
         }
     }
 
@@ -207,12 +218,13 @@ mod tests {
     use mesh_common::addr::Addr;
 
     use super::*;
-    use crate::desired::access::Workload;
+    use crate::desired::Group;
+    use crate::desired::access::{Access, Workload};
 
     fn history(names: impl Iterator<Item = String>) -> PairHistory {
         let workloads = names.map(|name| Workload { name, ..Workload::default() }).collect();
         let mut history = PairHistory::default();
-        history.learn(&Access { workloads, ..Access::default() });
+        history.learn(&Group { access: Access { workloads, ..Access::default() }, ..Group::default() }.alone());
         history
     }
 

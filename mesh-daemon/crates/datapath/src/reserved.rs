@@ -8,19 +8,33 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 
+use mesh_common::node::NodeConfig;
 use tracing::warn;
 
 use super::desired::PortRange;
-use super::tables::Tables;
+use super::tables::{Patch, Tables};
 
 const SYSCTL: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
 
 /// The ports that this data path has reserved.
 #[derive(Debug, Default)]
 pub(super) struct Reserved {
-    ports: BTreeSet<u16>,
+    ports: Ports,
     /// The settings as they were left: `sysctl -p` may change them at any time.
     left: Option<(String, Option<PortRange>)>,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Ports {
+    published: BTreeSet<u16>,
+    /// The ports of source NAT that the kernel would choose too.
+    snat: Option<PortRange>,
+}
+
+impl Ports {
+    fn iter(&self) -> impl Iterator<Item = u16> {
+        self.published.iter().copied().chain(self.snat.into_iter().flat_map(|range| range.first..=range.last))
+    }
 }
 
 impl Reserved {
@@ -37,6 +51,13 @@ impl Reserved {
         }
     }
 
+    /// As [`Self::follow`], if the patch that `tables` have had may concern a port.
+    pub(super) fn follow_patch(&mut self, Patch { from, to }: &Patch, tables: &Tables) {
+        if !published(from).eq(published(to)) || snat(from) != snat(to) {
+            self.follow(tables);
+        }
+    }
+
     /// Reserves again if the sysctls were changed externally.
     pub(super) fn reconcile(&mut self, tables: &Tables) {
         if self.left != Some((read(SYSCTL), ephemeral())) {
@@ -46,12 +67,12 @@ impl Reserved {
 
     /// Releases all ports.
     pub(super) fn end(mut self) {
-        self.replace_with(BTreeSet::new());
+        self.replace_with(Ports::default());
     }
 
-    fn replace_with(&mut self, ports: BTreeSet<u16>) {
+    fn replace_with(&mut self, ports: Ports) {
         let before = read(SYSCTL);
-        let now = changed(&before, &self.ports, &ports);
+        let now = changed(&before, self.ports.iter(), ports.iter());
         if now != before.trim()
             && let Err(error) = write(&now)
         {
@@ -61,14 +82,18 @@ impl Reserved {
     }
 }
 
-fn desired_ports(tables: &Tables) -> BTreeSet<u16> {
-    let published = tables.services.keys().filter(|key| key.is_published()).map(|key| u16::from_be_bytes(key.port));
-    let snat = tables.config.get(&0).map(|config| PortRange {
-        first: config.snat_port_first,
-        last: config.snat_port_first.saturating_add(config.ports.saturating_sub(1)),
-    });
-    let shared = snat.zip(ephemeral()).and_then(|(snat, ephemeral)| snat.overlap(ephemeral));
-    published.chain(shared.into_iter().flat_map(|range| range.first..=range.last)).collect()
+fn desired_ports(tables: &Tables) -> Ports {
+    let snat = snat(tables).zip(ephemeral()).and_then(|(snat, ephemeral)| snat.overlap(ephemeral));
+    Ports { published: published(tables).collect(), snat }
+}
+
+fn published(tables: &Tables) -> impl Iterator<Item = u16> {
+    tables.services.keys().filter(|key| key.is_published()).map(|key| u16::from_be_bytes(key.port))
+}
+
+fn snat(tables: &Tables) -> Option<PortRange> {
+    let NodeConfig { snat_port_first: first, ports, .. } = *tables.config.get(&0)?;
+    Some(PortRange { first, last: first.saturating_add(ports.saturating_sub(1)) })
 }
 
 /// The ports that the kernel chooses from.
@@ -95,13 +120,14 @@ fn read(path: &str) -> String {
 }
 
 /// What is reserved, less some ports and with others.
-fn changed(reserved: &str, less: &BTreeSet<u16>, with: &BTreeSet<u16>) -> String {
+fn changed(reserved: &str, less: impl Iterator<Item = u16>, with: impl Iterator<Item = u16>) -> String {
     let ranges = reserved.trim().split(',').filter_map(PortRange::read);
-    let mut ports: BTreeSet<u16> = ranges.flat_map(|range| range.first..=range.last).collect();
-    ports.retain(|port| !less.contains(port));
-    ports.extend(with);
+    let mut is_reserved = vec![false; 1 << u16::BITS];
+    ranges.flat_map(|range| range.first..=range.last).for_each(|port| is_reserved[usize::from(port)] = true);
+    less.for_each(|port| is_reserved[usize::from(port)] = false);
+    with.for_each(|port| is_reserved[usize::from(port)] = true);
     let mut ranges: Vec<PortRange> = Vec::new();
-    for port in ports {
+    for port in (0..=u16::MAX).filter(|port| is_reserved[usize::from(*port)]) {
         match ranges.last_mut() {
             Some(range) if range.last + 1 == port => range.last = port,
             _ => ranges.push(PortRange { first: port, last: port }),
@@ -129,7 +155,7 @@ mod tests {
             ("61000-65535\n", ports(&[]), ports(&[60999]), "60999-65535"),
             ("8080\n", ports(&[8080]), ports(&[]), ""),
         ] {
-            assert_eq!(changed(reserved, &less, &with), expected, "{reserved:?}");
+            assert_eq!(changed(reserved, less.into_iter(), with.into_iter()), expected, "{reserved:?}");
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use aya::Ebpf;
@@ -86,7 +87,7 @@ impl Sleepers {
 
     /// The names of the services that clients wait for, or have waited for in vain.
     pub fn awaited(&self, desired: &Desired) -> BTreeSet<String> {
-        let sleepers = desired.access.sleepers.iter().filter(|it| it.holds && !self.awaited.is_empty());
+        let sleepers = desired.sleepers().filter(|it| it.holds && !self.awaited.is_empty());
         sleepers.filter(|it| self.awaited.contains_key(&identity(&it.name))).map(|it| it.name.clone()).collect()
     }
 
@@ -95,7 +96,8 @@ impl Sleepers {
         let is_late = |awaited: &Awaited| awaited.since.elapsed() >= WAKE_TIMEOUT;
         let mut desired = Cow::Borrowed(desired);
         if self.awaited.values().any(is_late) {
-            for sleeper in &mut desired.to_mut().access.sleepers {
+            let groups = desired.to_mut().groups.values_mut().filter(|group| !group.access.sleepers.is_empty());
+            for sleeper in groups.flat_map(|group| &mut Arc::make_mut(group).access.sleepers) {
                 sleeper.holds &= !self.awaited.get(&identity(&sleeper.name)).is_some_and(is_late);
             }
         }
@@ -109,9 +111,8 @@ impl Sleepers {
         if self.awaited.is_empty() {
             return;
         }
-        let [awaited, held] = [desired, applied].map(|state| {
-            BTreeSet::from_iter(state.access.sleepers.iter().filter(|it| it.holds).map(|it| identity(&it.name)))
-        });
+        let [awaited, held] = [desired, applied]
+            .map(|state| BTreeSet::from_iter(state.sleepers().filter(|it| it.holds).map(|it| identity(&it.name))));
         let released = self.awaited.iter_mut().filter(|(service, _)| !held.contains(service));
         let packets = Vec::from_iter(released.flat_map(|(_, awaited)| std::mem::take(&mut awaited.packets)));
         self.awaited.retain(|service, _| awaited.contains(service));
@@ -153,8 +154,12 @@ fn complete_checksum(head: &HeldPacket, frame: &mut [u8]) -> Option<()> {
 
 /// The packets that this node has balanced to each service that may sleep, or delivered to its tasks.
 pub(super) fn packets<'a>(desired: &'a Desired, tables: &Tables, maps: &Maps) -> BTreeMap<&'a str, u64> {
-    let mut packets: BTreeMap<_, _> = desired.access.sleepers.iter().map(|it| (it.name.as_str(), 0)).collect();
-    let workloads = desired.access.workloads.iter().filter(|it| packets.contains_key(it.name.as_str()));
+    let mut packets: BTreeMap<_, _> = desired.sleepers().map(|it| (it.name.as_str(), 0)).collect();
+    let workloads = desired
+        .groups
+        .values()
+        .flat_map(|group| &group.access.workloads)
+        .filter(|it| packets.contains_key(it.name.as_str()));
     let names: BTreeMap<_, _> = workloads.filter_map(|it| Some((it.service.as_deref()?, it.name.as_str()))).collect();
     for (number, label) in &tables.labels {
         let Some(name) = names.get(label.service.as_str()) else { continue };

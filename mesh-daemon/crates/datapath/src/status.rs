@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use mesh_base::atomic_file;
 use mesh_common::flow::Flow;
@@ -48,11 +49,12 @@ fn is_overdue(endpoint: &Endpoint, now: u64) -> bool {
 
 /// The desired state at a time, in seconds since 1970: a task whose drain has ended belongs to no service.
 pub(super) fn at(desired: &Desired, now: u64) -> Cow<'_, Desired> {
-    if !desired.endpoints.iter().any(|endpoint| is_overdue(endpoint, now)) {
+    if !desired.endpoints().any(|endpoint| is_overdue(endpoint, now)) {
         return Cow::Borrowed(desired);
     }
     let mut desired = desired.clone();
-    for endpoint in desired.endpoints.iter_mut().filter(|endpoint| is_overdue(endpoint, now)) {
+    let endpoints = desired.groups.values_mut().flat_map(|group| &mut Arc::make_mut(group).endpoints);
+    for endpoint in endpoints.filter(|endpoint| is_overdue(endpoint, now)) {
         endpoint.service = None;
     }
     Cow::Owned(desired)
@@ -68,7 +70,7 @@ pub(super) struct Drains {
 impl Drains {
     /// Whether a local task is draining.
     pub(super) fn any(desired: &Desired) -> bool {
-        desired.endpoints.iter().any(|endpoint| endpoint.link.is_some() && endpoint.draining)
+        desired.endpoints().any(|endpoint| endpoint.link.is_some() && endpoint.draining)
     }
 
     /// The progress of each drain, from the open connections of the flow table.
@@ -80,7 +82,7 @@ impl Drains {
         }
         let mut left = BTreeMap::new();
         let mut draining = Vec::new();
-        for endpoint in desired.endpoints.iter().filter(|endpoint| endpoint.draining) {
+        for endpoint in desired.endpoints().filter(|endpoint| endpoint.draining) {
             let (Some(link), Some(service)) = (&endpoint.link, &endpoint.service) else { continue };
             let ifindex = facts.interfaces.get(link).map_or(0, |interface| interface.ifindex);
             let mut count = connections.get(&ifindex).copied().unwrap_or(0);

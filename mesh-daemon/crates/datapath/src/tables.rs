@@ -43,16 +43,16 @@ macro_rules! element {
 /// The capacity that each growing map needs, by name.
 pub type Extents = BTreeMap<&'static str, u32>;
 
-/// The extent of a map that changes from one content to another. Until the change is done, it has the elements of both.
+/// The extent of a map that gets a patch. Until the change is done, it has the elements from before and from after.
 macro_rules! extent {
-    (Array, $from:expr, $to:expr) => {
+    (Array, $before:expr, $from:expr, $to:expr) => {
         $to.last_key_value().map_or(0, |(index, _)| index + 1)
     };
-    (SlotRanges, $from:expr, $to:expr) => {
+    (SlotRanges, $before:expr, $from:expr, $to:expr) => {
         $to.last_key_value().map_or(0, |(at, slots)| at + slots.len() as u32)
     };
-    ($kind:ident, $from:expr, $to:expr) => {
-        ($from.len() + $to.len()) as u32
+    ($kind:ident, $before:expr, $from:expr, $to:expr) => {
+        (2 * $before.len() - $from.len() + $to.len()) as u32
     };
 }
 
@@ -151,20 +151,21 @@ macro_rules! define {
         pub const GROWING: &[Option<(&str, u32)>] =
             &[ $( if is_preallocated!($kind) { Some(($name, $capacity)) } else { None } ),* ];
 
-        /// What the maps, which hold `from`, need for the [`plan`] that leads to `to`.
-        pub fn extents(from: &Tables, to: &Tables) -> Extents {
-            Extents::from([ $( ($name, extent!($kind, from.$field, to.$field)) ),* ])
+        impl Patch {
+            /// What the maps, which hold `before`, need for the [plan](Self::plan).
+            pub fn extents(&self, before: &Tables) -> Extents {
+                Extents::from([ $( ($name, extent!($kind, before.$field, self.from.$field, self.to.$field)) ),* ])
+            }
         }
 
-        /// The changes that turn `from` into `to`: insertions in dependency order, then removals in reverse. If a map cannot hold old
-        /// and new elements together, its removals come first.
-        pub fn plan(from: &Tables, to: &Tables) -> Vec<Change> {
+        fn plan_within(before: &Tables, from: &Tables, to: &Tables) -> Vec<Change> {
             let mut puts = Vec::new();
             let mut removals = Vec::new();
             $(
                 let (put, gone): (Vec<_>, Vec<_>) =
                     difference(&from.$field, &to.$field).into_iter().partition(|edit| matches!(edit, Edit::Put(..)));
-                let has_room = to.$field.len() + gone.len() <= $capacity as usize;
+                let untouched = before.$field.len() - from.$field.len();
+                let has_room = untouched + to.$field.len() + gone.len() <= $capacity as usize;
                 if has_room { &mut removals } else { &mut puts }.extend(gone.into_iter().map(Change::$variant));
                 puts.extend(put.into_iter().map(Change::$variant));
             )*
@@ -193,6 +194,28 @@ macro_rules! define {
     };
 }
 for_each_table!(define);
+
+/// Some elements of the tables, and what takes their place.
+#[derive(Debug, Default)]
+pub struct Patch {
+    /// The elements as the maps hold them.
+    pub from: Tables,
+    /// Those that stay or change, and new ones.
+    pub to: Tables,
+}
+
+impl Patch {
+    /// The changes for maps that hold `before`, in the order of a [`plan`].
+    pub fn plan(&self, before: &Tables) -> Vec<Change> {
+        plan_within(before, &self.from, &self.to)
+    }
+}
+
+/// The changes that turn `from` into `to`: insertions in dependency order, then removals in reverse. If a map cannot hold old
+/// and new elements together, its removals come first.
+pub fn plan(from: &Tables, to: &Tables) -> Vec<Change> {
+    plan_within(from, from, to)
+}
 
 impl Tables {
     /// Whether the node has this address.

@@ -3,10 +3,12 @@
 //! A node holds [`Assignments`], and the leader updates them with [`Batch`]es. For tasks of other nodes they contain
 //! only addressing.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::num::{NonZeroU16, NonZeroU32};
 
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
 use mesh_base::cidr::Cidr;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -433,51 +435,67 @@ fn key_of(item: &RawValue) -> Option<ItemKey> {
     }
 }
 
-/// A node's current assignments.
+/// A node's current assignments. A clone shares their memory, so it costs little, and so does a comparison with it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Assignments {
     /// Networks.
-    pub networks: BTreeMap<NetworkId, Network>,
+    pub networks: OrdMap<NetworkId, Network>,
     /// Nodes.
-    pub members: BTreeMap<NodeId, PeerNode>,
+    pub members: OrdMap<NodeId, PeerNode>,
     /// Services that are published, or in a network of this node's tasks.
-    pub services: BTreeMap<ServiceId, ServiceEndpoint>,
+    pub services: OrdMap<ServiceId, ServiceEndpoint>,
     /// Their tasks, and all other tasks in these networks.
-    pub backends: BTreeMap<TaskId, Backend>,
+    pub backends: OrdMap<TaskId, Backend>,
     /// The tasks of this node.
-    pub tasks: BTreeMap<TaskId, AssignedTask>,
+    pub tasks: OrdMap<TaskId, AssignedTask>,
     /// The settings of tunnels, under the name that released versions know.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encryption: Option<TunnelSettings>,
 }
 
 impl Assignments {
-    /// Becomes equal to `newer`. Copies only what differs, because most changes are of a few tasks.
-    pub fn follow(&mut self, newer: &Self) {
-        fn follow<K: Ord + Copy, V: Clone + PartialEq>(own: &mut BTreeMap<K, V>, newer: &BTreeMap<K, V>) {
-            own.retain(|key, value| newer.get(key) == Some(value));
-            for (key, value) in newer {
-                own.entry(*key).or_insert_with(|| value.clone());
+    /// The batch that turns `older` into these.
+    #[must_use]
+    pub fn changes_since(&self, older: &Self) -> Batch {
+        let Self { networks, members, services, backends, tasks, encryption } = self;
+        let keys = (changed_keys(&older.networks, networks).map(ItemKey::Network))
+            .chain(changed_keys(&older.members, members).map(ItemKey::Member))
+            .chain(changed_keys(&older.services, services).map(ItemKey::Service))
+            .chain(changed_keys(&older.backends, backends).map(ItemKey::Backend))
+            .chain(changed_keys(&older.tasks, tasks).map(ItemKey::Task))
+            .chain((older.encryption != *encryption).then_some(ItemKey::Encryption));
+        let mut batch = Batch::default();
+        for key in keys {
+            match self.item(key) {
+                Some(item) => batch.set.push(item),
+                None => batch.gone.push(key),
             }
         }
-        let Self { networks, members, services, backends, tasks, encryption } = self;
-        follow(networks, &newer.networks);
-        follow(members, &newer.members);
-        follow(services, &newer.services);
-        follow(backends, &newer.backends);
-        follow(tasks, &newer.tasks);
-        encryption.clone_from(&newer.encryption);
+        batch
+    }
+
+    fn item(&self, key: ItemKey) -> Option<Item> {
+        Some(match key {
+            ItemKey::Network(id) => Item::Network(Box::new(self.networks.get(&id)?.clone())),
+            ItemKey::Member(id) => Item::Member(self.members.get(&id)?.clone()),
+            ItemKey::Service(id) => Item::Service(Box::new(self.services.get(&id)?.clone())),
+            ItemKey::Backend(id) => Item::Backend(self.backends.get(&id)?.clone()),
+            ItemKey::Task(id) => Item::Task(Box::new(self.tasks.get(&id)?.clone())),
+            ItemKey::Encryption => Item::Encryption(self.encryption?),
+        })
     }
 
     /// A copy with only the networks, the local tasks and their services.
     #[must_use]
     pub fn local_only(&self) -> Self {
-        let mut local = Self { members: BTreeMap::new(), ..self.clone() };
-        local.backends.retain(|task, _| self.tasks.contains_key(task));
-        let services: BTreeSet<_> = self.tasks.values().filter_map(|assigned| assigned.task.service_id).collect();
-        local.services.retain(|service, _| services.contains(service));
-        local
+        let services = self.tasks.values().filter_map(|assigned| assigned.task.service_id);
+        Self {
+            members: OrdMap::new(),
+            services: only(&self.services, services),
+            backends: only(&self.backends, self.tasks.keys().copied()),
+            ..self.clone()
+        }
     }
 
     /// The other tasks of a task's service that get new clients.
@@ -543,18 +561,40 @@ impl Assignments {
 
     /// Copies one item from the previous assignments.
     pub fn keep_previous(&mut self, before: &Self, key: ItemKey) {
-        fn copy<Id: Ord + Copy, T: Clone>(from: &BTreeMap<Id, T>, to: &mut BTreeMap<Id, T>, id: Id) {
-            if let Some(item) = from.get(&id) {
-                to.insert(id, item.clone());
-            }
+        self.apply(Batch { set: Vec::from_iter(before.item(key)), ..Batch::default() });
+    }
+}
+
+/// The keys that have another value in the two maps. What one has from a clone of the other is not looked at.
+pub fn changed_keys<K: Ord + Copy, V: PartialEq>(
+    older: &OrdMap<K, V>,
+    newer: &OrdMap<K, V>,
+) -> impl Iterator<Item = K> {
+    older.diff(newer).map(|item| match item {
+        DiffItem::Add(key, _) | DiffItem::Update { new: (key, _), .. } | DiffItem::Remove(key, _) => *key,
+    })
+}
+
+/// The entries of a map that have these keys.
+pub fn only<K: Ord + Copy, V: Clone>(map: &OrdMap<K, V>, keys: impl Iterator<Item = K>) -> OrdMap<K, V> {
+    keys.filter_map(|key| Some((key, map.get(&key)?.clone()))).collect()
+}
+
+#[test]
+fn a_large_map_and_its_changed_clone_differ_in_the_keys_that_a_walk_finds() {
+    let mut draws = (0_u32..).map(|count| super::digest::hash(&count.to_le_bytes()));
+    let mut map = OrdMap::<u64, u64>::new();
+    for round in 0..1500 {
+        let before = map.clone();
+        for draw in draws.by_ref().take(1 + round % 7) {
+            let (key, value) = (draw % 800, draw >> 62);
+            if value == 0 {
+                map.remove(&key)
+            } else {
+                map.insert(key, value)
+            };
         }
-        match key {
-            ItemKey::Network(id) => copy(&before.networks, &mut self.networks, id),
-            ItemKey::Member(id) => copy(&before.members, &mut self.members, id),
-            ItemKey::Service(id) => copy(&before.services, &mut self.services, id),
-            ItemKey::Backend(id) => copy(&before.backends, &mut self.backends, id),
-            ItemKey::Task(id) => copy(&before.tasks, &mut self.tasks, id),
-            ItemKey::Encryption => self.encryption = before.encryption,
-        }
+        let expected = (0..800).filter(|key| before.get(key) != map.get(key));
+        assert_eq!(Vec::from_iter(changed_keys(&before, &map)), Vec::from_iter(expected), "round {round}");
     }
 }

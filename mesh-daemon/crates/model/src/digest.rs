@@ -68,11 +68,11 @@ impl Assignments {
     /// All its items.
     pub fn into_items(self) -> impl Iterator<Item = Item> {
         let Self { networks, members, services, backends, tasks, encryption } = self;
-        (networks.into_values().map(Box::new).map(Item::Network))
-            .chain(members.into_values().map(Item::Member))
-            .chain(services.into_values().map(Box::new).map(Item::Service))
-            .chain(backends.into_values().map(Item::Backend))
-            .chain(tasks.into_values().map(Box::new).map(Item::Task))
+        (networks.into_iter().map(|(_, item)| item).map(Box::new).map(Item::Network))
+            .chain(members.into_iter().map(|(_, item)| item).map(Item::Member))
+            .chain(services.into_iter().map(|(_, item)| item).map(Box::new).map(Item::Service))
+            .chain(backends.into_iter().map(|(_, item)| item).map(Item::Backend))
+            .chain(tasks.into_iter().map(|(_, item)| item).map(Box::new).map(Item::Task))
             .chain(encryption.map(Item::Encryption))
     }
 }

@@ -87,9 +87,12 @@ fn processes(assignments: &Path) -> Option<Vec<u32>> {
     let assignments = agent::load_assignments(assignments).ok()?;
     let tasks = assignments.tasks.values().map(|assigned| &assigned.task);
     // A task with desired state `Ready` has no process.
-    let live = tasks.filter(|task| task.status.state.is_on_node() && task.desired_state >= TaskState::Running);
-    live.clone().find(|task| task.service_id.is_some() && task.desired_state == TaskState::Running)?;
-    live.map(|task| task.status.container.as_ref().map(|container| container.pid).filter(|pid| *pid != 0)).collect()
+    let live =
+        Vec::from_iter(tasks.filter(|task| task.status.state.is_on_node() && task.desired_state >= TaskState::Running));
+    live.iter().find(|task| task.service_id.is_some() && task.desired_state == TaskState::Running)?;
+    live.iter()
+        .map(|task| task.status.container.as_ref().map(|container| container.pid).filter(|pid| *pid != 0))
+        .collect()
 }
 
 /// A zombie counts as dead unless it has other threads (proc_pid_status(5)).

@@ -13,10 +13,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mesh_base::report::chain;
 use mesh_cluster::rpc::ManagerClient;
-use mesh_model::assignment::{Assignments, ItemKey, NodeRecord};
+use mesh_model::assignment::{AssignedTask, Assignments, ItemKey, NodeRecord};
 use mesh_model::cluster::SharedKey;
 use mesh_model::id::TaskId;
 use mesh_model::state::TaskState;
+use mesh_model::task::Task;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
@@ -78,7 +79,7 @@ impl Running {
             tracing::warn!(error = chain(&error), "failed to load saved assignments; waiting for the managers");
             Assignments::default()
         });
-        published.send_modify(|copy| copy.follow(&assignments));
+        published.send_replace(assignments.clone());
         let (changed, changes) = watch::channel(());
         let mut saver = JoinSet::new();
         saver.spawn(storage::save_on_change(state.to_owned(), published.subscribe(), changes));
@@ -129,8 +130,13 @@ impl Running {
         let mut is_changed = false;
         for (task, _) in links.iter().filter(|(_, linked)| linked.is_restarted) {
             let container = reporter.container(*task).filter(|container| container.pid != 0);
-            if let Some((assigned, container)) = self.assignments.tasks.get_mut(task).zip(container) {
-                is_changed |= assigned.task.status.container.replace(container.clone()) != Some(container);
+            let is_new = |assigned: &AssignedTask| container.is_some() && assigned.task.status.container != container;
+            // Write access would copy what the published assignments share.
+            if self.assignments.tasks.get(task).is_some_and(is_new)
+                && let Some(assigned) = self.assignments.tasks.get_mut(task)
+            {
+                assigned.task.status.container = container;
+                is_changed = true;
             }
         }
         if is_changed {
@@ -143,16 +149,21 @@ impl Running {
     pub(super) fn follow_starts(&mut self, standing: Standing, reporter: &StatusReporter, worker: &mut Worker) {
         let Assignments { tasks, backends, .. } = &mut self.assignments;
         self.started.retain(|id| tasks.contains_key(id));
-        let mut is_changed = false;
-        for (id, assigned) in tasks.iter_mut().filter(|(_, assigned)| assigned.task.service_id.is_some()) {
-            let task = &mut assigned.task;
-            let is_untold = task.status.state < TaskState::Running
+        let is_untold = |task: &&Task| {
+            task.service_id.is_some()
+                && task.status.state < TaskState::Running
                 && task.desired_state <= TaskState::Running
-                && (!standing.has_session || self.started.contains(id));
-            let Some(status) = is_untold.then(|| reporter.running(*id)).flatten() else { continue };
-            (task.status, task.desired_state, is_changed) = (status, TaskState::Running, true);
-            backends.get_mut(id).into_iter().for_each(|backend| backend.is_non_serving = false);
-            self.started.insert(*id);
+                && (!standing.has_session || self.started.contains(&task.id))
+        };
+        let untold = tasks.values().map(|assigned| &assigned.task).filter(is_untold);
+        let running = Vec::from_iter(untold.filter_map(|task| Some((task.id, reporter.running(task.id)?))));
+        let is_changed = !running.is_empty();
+        for (id, status) in running {
+            if let Some(AssignedTask { task, .. }) = tasks.get_mut(&id) {
+                (task.status, task.desired_state) = (status, TaskState::Running);
+            }
+            backends.get_mut(&id).into_iter().for_each(|backend| backend.is_non_serving = false);
+            self.started.insert(id);
         }
         if is_changed {
             self.apply(worker);
@@ -161,7 +172,7 @@ impl Running {
 
     fn apply(&mut self, worker: &mut Worker) {
         self.payloads.follow(&self.assignments.tasks);
-        self.published.send_modify(|copy| copy.follow(&self.assignments));
+        self.published.send_replace(self.assignments.clone());
         worker.follow(&self.assignments.tasks, self.fresh);
         self.changed.send_replace(());
     }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use imbl::OrdMap;
 use mesh_cluster::rpc::{Code, ManagerClient, PayloadChunk, RpcError, async_trait};
 use mesh_model::assignment::AssignedTask;
 use mesh_model::container::ContainerSpec;
@@ -76,7 +77,7 @@ impl Payloads {
     }
 
     /// Evicts entries that none of `tasks` uses.
-    pub(crate) fn follow(&self, tasks: &BTreeMap<TaskId, AssignedTask>) {
+    pub(crate) fn follow(&self, tasks: &OrdMap<TaskId, AssignedTask>) {
         let live = tasks.values().filter(|assigned| !assigned.task.status.state.is_terminal());
         let used =
             BTreeSet::from_iter(live.flat_map(|assigned| named(&assigned.task.spec.container)).map(|(id, _)| id));

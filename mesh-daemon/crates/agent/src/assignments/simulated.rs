@@ -32,7 +32,7 @@ pub async fn run(managers: Arc<dyn Managers>, announcement: Announcement, own: m
                 SessionMessage::Reset => assignments = Assignments::default(),
                 SessionMessage::Change(version, batch, _) => {
                     assignments.apply(batch);
-                    published.send_modify(|copy| copy.follow(&assignments));
+                    published.send_replace(assignments.clone());
                     for task in assignments.tasks.values().map(|assigned| &assigned.task) {
                         let state = task.desired_state.min(TaskState::Shutdown);
                         if task.status.state < state {

@@ -2,8 +2,8 @@
 //!
 //! Secrets, configs and registry credentials are not saved: running tasks do not need them, and new tasks wait for a manager.
 //!
-//! Every node hears of each task of a published service. Such a change is appended to the file as a [`Batch`], without fsync: after a loss
-//! of power the backends are outdated anyway.
+//! A change is appended to the file as a [`Batch`]. One of backends alone is not synced: every node hears of each task of a published service,
+//! and after a loss of power the backends are outdated anyway.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
@@ -20,16 +20,6 @@ use tokio::sync::watch;
 const SAVE_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay after a failed write.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-
-/// Pause after a pass over all assignments: a multiple of its cost, so that a burst of changes shares one pass. An
-/// isolated change is not delayed.
-pub(crate) fn throttle_delay(assignments: &Assignments) -> Duration {
-    const DELAY_PER_ITEM: Duration = Duration::from_micros(150);
-    const MAX_DELAY: Duration = Duration::from_millis(300);
-    let services: usize = assignments.services.values().map(|service| 1 + service.endpoint.ports.len() / 4).sum();
-    let items = services + assignments.backends.len() + assignments.tasks.len();
-    DELAY_PER_ITEM.saturating_mul(u32::try_from(items).unwrap_or(u32::MAX)).min(MAX_DELAY)
-}
 
 /// Loads the saved assignments; empty if there is no file.
 ///
@@ -49,8 +39,9 @@ pub fn load(path: &Path) -> Result<Assignments, ReadError> {
 
 /// Strips registry credentials.
 fn without_credentials(mut assignments: Assignments) -> Assignments {
-    for assigned in assignments.tasks.values_mut() {
-        assigned.task.spec.registry_auth = None;
+    let tasks = assignments.tasks.iter().filter(|(_, assigned)| assigned.task.spec.registry_auth.is_some());
+    for id in Vec::from_iter(tasks.map(|(id, _)| *id)) {
+        assignments.tasks.get_mut(&id).into_iter().for_each(|assigned| assigned.task.spec.registry_auth = None);
     }
     assignments
 }
@@ -62,24 +53,24 @@ pub(crate) struct Written {
     room: usize,
 }
 
-/// The change between two states, if only backends differ.
-fn backend_changes(mut old: Assignments, new: &Assignments) -> Option<Batch> {
-    let changed = new.backends.values().filter(|backend| old.backends.get(&backend.id) != Some(backend));
-    let set = changed.cloned().map(Item::Backend);
-    let gone = old.backends.keys().filter(|id| !new.backends.contains_key(id)).copied().map(ItemKey::Backend);
-    let batch = Batch { set: set.collect(), gone: gone.collect(), ..Batch::default() };
-    old.apply(batch.clone());
-    (old == *new).then_some(batch)
+/// Appends a change, and returns the room that is left. None if the file must be written anew, as it must to lose a task's environment.
+fn append(path: &Path, batch: &Batch, room: usize) -> Option<usize> {
+    if batch.gone.iter().any(|key| matches!(key, ItemKey::Task(_))) {
+        return None;
+    }
+    let json = serde_json::to_vec(batch).ok()?;
+    let room = room.checked_sub(json.len())?;
+    let mut file = OpenOptions::new().append(true).open(path).ok()?;
+    file.write_all(&json).ok()?;
+    let mut keys = batch.set.iter().map(Item::key).chain(batch.gone.iter().copied());
+    (keys.all(|key| matches!(key, ItemKey::Backend(_))) || file.sync_data().is_ok()).then_some(room)
 }
 
 pub(crate) fn save(path: &Path, assignments: Assignments, before: Option<Written>) -> io::Result<Written> {
     let assignments = without_credentials(assignments);
-    let append = |before: Written| {
-        let batch = serde_json::to_vec(&backend_changes(before.assignments, &assignments)?).ok()?;
-        let room = before.room.checked_sub(batch.len())?;
-        OpenOptions::new().append(true).open(path).and_then(|mut file| file.write_all(&batch)).ok().map(|()| room)
-    };
-    if let Some(room) = before.and_then(append) {
+    if let Some(room) =
+        before.and_then(|before| append(path, &assignments.changes_since(&before.assignments), before.room))
+    {
         return Ok(Written { assignments, room });
     }
     let whole = serde_json::to_vec(&assignments)?;
@@ -99,7 +90,6 @@ pub(crate) async fn save_on_change(
     loop {
         let is_last = changed.changed().await.is_err();
         let (path, assignments, before) = (path.clone(), latest.borrow().clone(), written.take());
-        let pause = SAVE_INTERVAL.max(4 * throttle_delay(&assignments));
         // A slow disk must not block tasks.
         let saved = tokio::task::spawn_blocking(move || save(&path, assignments, before)).await;
         match saved.map_err(io::Error::other).flatten() {
@@ -116,6 +106,6 @@ pub(crate) async fn save_on_change(
         if written.is_none() {
             changed.mark_changed();
         }
-        tokio::time::sleep(if written.is_some() { pause } else { RETRY_DELAY }).await;
+        tokio::time::sleep(if written.is_some() { SAVE_INTERVAL } else { RETRY_DELAY }).await;
     }
 }

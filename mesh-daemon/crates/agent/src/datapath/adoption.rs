@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use imbl::OrdMap;
 use mesh_model::id::TaskId;
 use tokio::time::Instant;
 
@@ -29,7 +30,7 @@ impl Adoption {
     /// Whether the data path may be updated. `fresh`: `tasks` comes from a manager, not from disk.
     pub(crate) fn is_complete<T, U>(
         &mut self,
-        tasks: &BTreeMap<TaskId, T>,
+        tasks: &OrdMap<TaskId, T>,
         fresh: bool,
         linked: &BTreeMap<TaskId, U>,
     ) -> bool {

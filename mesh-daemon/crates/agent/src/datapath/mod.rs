@@ -25,8 +25,8 @@ use self::status::DatapathStatus;
 use crate::session::load::Traffic;
 use crate::snapshot::part::set_field;
 
-/// Reconcile interval without changes: interfaces and neighbours may have changed in the kernel.
-const RESYNC_INTERVAL: Duration = Duration::from_millis(500);
+/// Time between attempts to start a data path. One that runs says itself when a pass is due.
+const START_BACKOFF: Duration = Duration::from_millis(500);
 
 /// Consecutive failures before the data path counts as broken. A single pass can race with the removal of a link.
 const MAX_FAILURES: u32 = 4;
@@ -63,14 +63,14 @@ impl DatapathDriver {
     async fn start(
         &self,
         desired: &Desired,
-        mut wanted: watch::Receiver<Option<Desired>>,
+        mut wanted: watch::Receiver<Option<Arc<Desired>>>,
     ) -> Result<Datapath, DatapathError> {
         let next = async move || loop {
             if wanted.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }
             if let Some(desired) = wanted.borrow_and_update().clone() {
-                return desired;
+                return Desired::clone(&desired);
             }
         };
         let DatapathConfig { pins, attach, clock, .. } = self.config.clone();
@@ -79,14 +79,14 @@ impl DatapathDriver {
 
     fn sample_pairs(&self, datapath: Option<&mut Datapath>, desired: &Desired) -> Result<(), DatapathError> {
         let mut history = self.pairs.lock();
-        history.learn(&desired.access);
+        history.learn(&desired.groups);
         Ok(datapath.map_or(Ok(()), |datapath| datapath.sample_pairs(&mut history))?)
     }
 
     /// Notes which of the services that may sleep have traffic. One that a client has begun to wait for is reported at once.
     fn report_demand(&self, datapath: &Datapath, desired: &Desired, traffic: &mut Traffic) {
         let mut counts = BTreeMap::new();
-        if !desired.access.sleepers.is_empty() {
+        if desired.sleepers().next().is_some() {
             counts = datapath.packets_to_sleepers(desired);
             self.pairs.lock().add_flows(&mut counts);
         }
@@ -99,7 +99,7 @@ impl DatapathDriver {
     }
 
     /// Reconciles until the sender of the desired state is dropped.
-    pub(super) async fn run(&self, mut wanted: watch::Receiver<Option<Desired>>) {
+    pub(super) async fn run(&self, mut wanted: watch::Receiver<Option<Arc<Desired>>>) {
         let _permit = self.permit.lock().await;
         let mut datapath: Option<Datapath> = None;
         let (mut last_error, mut failures, mut traffic) = (String::new(), 0_u32, Traffic::default());
@@ -128,13 +128,14 @@ impl DatapathDriver {
                 match done {
                     Ok(()) => {
                         last_error.clear();
-                        let links = desired.endpoints.iter().filter_map(|endpoint| {
+                        let links = desired.endpoints().filter_map(|endpoint| {
                             endpoint.link.clone().map(|link| (link, endpoint.service.is_some()))
                         });
                         let egress =
-                            desired.node.egress.into_iter().find(|rules| rules.links.is_none()).unwrap_or_default();
-                        let firewall = [[desired.node.ban, desired.node.admit], [egress.ban, egress.admit]];
-                        set_field(&self.status, |status| &mut status.served, desired.node.floating);
+                            desired.node.egress.iter().find(|rules| rules.links.is_none()).cloned().unwrap_or_default();
+                        let firewall =
+                            [[desired.node.ban.clone(), desired.node.admit.clone()], [egress.ban, egress.admit]];
+                        set_field(&self.status, |status| &mut status.served, desired.node.floating.clone());
                         set_field(&self.status, |status| &mut status.linked, Some(links.collect()));
                         set_field(&self.status, |status| &mut status.firewall, Some(firewall));
                         // Notify even if unchanged: a new session has not reported this version yet.
@@ -152,7 +153,7 @@ impl DatapathDriver {
             }
             let due = OptionFuture::from(datapath.as_mut().map(Datapath::until_pass_is_due));
             tokio::select! {
-                changed = tokio::time::timeout(RESYNC_INTERVAL, wanted.changed()) => if matches!(changed, Ok(Err(_))) {
+                changed = tokio::time::timeout(START_BACKOFF, wanted.changed()) => if matches!(changed, Ok(Err(_))) {
                     return;
                 },
                 Some(()) = due => {}

@@ -13,19 +13,20 @@ use mesh_model::meta::Labels;
 use mesh_model::service::{Port, PublishMode};
 use mesh_model::task::Task;
 
+use super::ports::carried;
+use super::services::service_name;
 use super::stale_addresses::is_proxy;
-use super::{carried, service_name};
 
 static NO_LABELS: Labels = Labels::new();
 
 /// `services` are the pairs of a service and a network that the desired state has.
 pub(super) fn access(assignments: &Assignments, services: &[(ServiceId, NetworkId)], endpoints: &[Endpoint]) -> Access {
-    let networks: BTreeMap<_, _> =
-        assignments.networks.values().map(|it| (it.id.to_string(), &it.spec.annotations.labels)).collect();
+    let labels_of =
+        |network: &str| Some(&assignments.networks.get(&network.parse::<NetworkId>().ok()?)?.spec.annotations.labels);
     let workload = |name: &str, labels: &Labels, network: &str| Workload {
         name: name.to_owned(),
         network: network.to_owned(),
-        rule: AccessRule::in_network(labels, networks.get(network).unwrap_or(&&NO_LABELS)),
+        rule: AccessRule::in_network(labels, labels_of(network).unwrap_or(&NO_LABELS)),
         ..Workload::default()
     };
     let mut workloads = BTreeMap::new();
@@ -41,12 +42,10 @@ pub(super) fn access(assignments: &Assignments, services: &[(ServiceId, NetworkI
         let own = workloads.entry((name, endpoint.network.clone()));
         own.or_insert_with_key(|(name, network)| workload(name, labels, network)).tasks.push(endpoint.mac);
     }
-    let floating: BTreeSet<_> = assignments.members.values().flat_map(|it| &it.floating).map(|it| it.address).collect();
     Access {
         workloads: workloads.into_values().collect(),
         publishers: publishers(assignments),
         sleepers: sleepers(assignments, services, endpoints),
-        floating: floating.into_iter().collect(),
     }
 }
 

@@ -4,7 +4,7 @@ use mesh_datapath::Mac;
 use mesh_datapath::desired::Port;
 use mesh_model::assignment::{Assignments, ServiceEndpoint};
 
-use super::carried;
+use super::ports::carried;
 
 /// Adds the service's former targets to its ports.
 pub(super) fn add(ports: &mut [Port], service: &ServiceEndpoint, assignments: &Assignments) {

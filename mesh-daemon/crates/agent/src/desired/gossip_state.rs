@@ -35,6 +35,30 @@ pub(crate) struct GossipState {
 }
 
 impl GossipState {
+    /// The nodes and the tasks of which the other state says something else.
+    pub(super) fn differences(&self, other: &Self) -> (BTreeSet<NodeId>, BTreeSet<TaskId>) {
+        fn differing<T: Ord + Copy>(ours: [&BTreeSet<T>; 5], theirs: [&BTreeSet<T>; 5]) -> BTreeSet<T> {
+            ours.into_iter().zip(theirs).flat_map(|(ours, theirs)| ours.symmetric_difference(theirs)).copied().collect()
+        }
+        let [(our_nodes, our_tasks), (their_nodes, their_tasks)] = [self, other].map(|state| {
+            let Self {
+                dead,
+                silent,
+                gone,
+                unconfirmed,
+                draining,
+                indirect,
+                stopped,
+                unhealthy,
+                sick,
+                suspects,
+                lacks_substitution: _,
+            } = state;
+            ([dead, silent, unconfirmed, draining, indirect], [gone, stopped, unhealthy, sick, suspects])
+        });
+        (differing(our_nodes, their_nodes), differing(our_tasks, their_tasks))
+    }
+
     /// Returns whether a backend should get no new connections.
     pub(super) fn drains(&self, assignments: &Assignments) -> impl Fn(&Backend) -> bool {
         let (is_unfit, ejected) = (self.unfit(assignments), self.ejected(assignments));
@@ -97,7 +121,7 @@ impl GossipState {
         for (id, nodes) in self.serving_nodes(assignments) {
             let Some(service) = assignments.services.get(&id) else { continue };
             let reports =
-                |node: &&NodeId| assignments.members.get(node).is_some_and(|it| it.cut_off.contains(&service.name));
+                |node: &&NodeId| assignments.members.get(*node).is_some_and(|it| it.cut_off.contains(&service.name));
             if 2 * nodes.iter().filter(reports).count() <= nodes.len() {
                 all.extend(nodes.iter().filter(reports).map(|node| (id, *node)));
             }
@@ -147,8 +171,10 @@ impl GossipState {
 fn a_draining_node_keeps_its_clients_unless_a_living_one_can_have_them() {
     let node = NodeId::from_u128;
     let backend = |number| Backend::new(TaskId::from_u128(number), Some(ServiceId::from_u128(9)), node(number));
-    let assignments =
-        Assignments { backends: [1, 2].map(|it| (backend(it).id, backend(it))).into(), ..Assignments::default() };
+    let assignments = Assignments {
+        backends: [1, 2].map(|it| (backend(it).id, backend(it))).to_vec().into(),
+        ..Assignments::default()
+    };
     let draining = GossipState { draining: [node(1)].into(), ..GossipState::default() };
     let second = || BTreeSet::from([backend(2).id]);
     for (state, expected) in [

@@ -1,14 +1,13 @@
 //! The parts of the desired state that depend on the host and its settings.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
-use mesh_datapath::desired::{Bind, EgressRules, LocalNode, Subnet};
+use mesh_datapath::desired::{Bind, EgressRules, Group, LocalNode, Network, Subnet};
 use mesh_datapath::esp::EspConfig;
 use mesh_datapath::{Desired, MAX_SERVICES};
 use mesh_model::assignment::Assignments;
 
-use super::{INGRESS_VNI, NodeFacts, firewall};
+use super::{INGRESS_VNI, NodeFacts, firewall, ports};
 use crate::network::host::Publishing;
 use crate::network::ipv6;
 
@@ -47,28 +46,30 @@ pub(super) fn local_node(facts: &NodeFacts, assignments: &Assignments) -> LocalN
     }
 }
 
-/// Restricts all ports as the settings require, and makes them reachable at `[::1]` on a node without IPv6.
-pub(super) fn publish(desired: &mut Desired, facts: &NodeFacts) {
-    let Desired { node, networks, services, endpoints, .. } = desired;
-    let (vips, mut count) = (services.iter().map(|service| service.vips.len()).sum::<usize>(), 0);
-    let derived: BTreeSet<_> =
-        networks.iter().filter(|it| it.gateways.contains(&ipv6::GATEWAY)).map(|it| &it.name).collect();
+/// Restricts a group's ports as the settings require.
+pub(super) fn restrict_ports(Group { services, endpoints, .. }: &mut Group, networks: &[Network], facts: &NodeFacts) {
+    let is_derived = |name: &String| networks.iter().any(|it| it.name == *name && it.gateways.contains(&ipv6::GATEWAY));
     let stand_in = ipv6::of_node(facts.node);
     let of_services = services.iter_mut().map(|it| (&it.network, &mut it.ports));
     for (network, ports) in of_services.chain(endpoints.iter_mut().map(|it| (&it.network, &mut it.ports))) {
-        count += ports.len();
         for port in ports {
             port.is_strong_host =
                 matches!(facts.host.publishing, Publishing::OnlyAtUplink | Publishing::AsBeforeUpgrade);
-            port.is_ipv4_only = facts.host.publishing == Publishing::AsBeforeUpgrade && derived.contains(network);
+            port.is_ipv4_only = facts.host.publishing == Publishing::AsBeforeUpgrade && is_derived(network);
             if facts.host.publishing == Publishing::AtUplink && port.bind.is_empty() {
                 port.bind = vec![Bind::Interface(facts.host.uplink.clone()), Bind::Subnet(Subnet::host(stand_in))];
             }
         }
     }
+}
+
+/// Makes the ports reachable at `[::1]` on a node without IPv6.
+pub(super) fn add_stand_in(desired: &mut Desired, facts: &NodeFacts) {
+    let vips: usize = desired.services().map(|service| service.vips.len()).sum();
+    let (count, node) = (ports::count(&desired.groups), &mut desired.node);
     // Counts entries as `fit_ports` does.
     let has_room = vips + count * (node.addresses.len() + node.floating.len() + 3) <= MAX_SERVICES as usize;
     if has_room && !node.addresses.is_empty() && node.own_address(false).is_none() {
-        node.addresses.push(stand_in);
+        node.addresses.push(ipv6::of_node(facts.node));
     }
 }

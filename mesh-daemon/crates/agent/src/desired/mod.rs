@@ -6,7 +6,12 @@ mod access;
 mod firewall;
 mod former_targets;
 mod gossip_state;
+#[cfg(test)]
+mod histories;
 mod host;
+mod ports;
+mod services;
+mod slices;
 mod source_ports;
 mod stale_addresses;
 pub(crate) mod status;
@@ -16,21 +21,18 @@ use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
-use mesh_datapath::desired::balancing::Balancing;
-use mesh_datapath::desired::{Bind, Endpoint, Member, Network, Port, Protocol, Scope, Service, Subnet};
+use mesh_datapath::desired::{Endpoint, Group, Groups, Member, Network, Scope};
 use mesh_datapath::esp::{self, EspConfig, PublicKey};
-use mesh_datapath::subnet::ToPrefix;
-use mesh_datapath::{Desired, MAX_SERVICES, Mac, maglev};
-use mesh_model::assignment::{AssignedTask, Assignments, Backend, PeerNode as Reached, ServiceEndpoint};
+use mesh_datapath::{Desired, Mac};
+use mesh_model::assignment::{AssignedTask, Assignments, Backend, PeerNode as Reached};
 use mesh_model::firewall::RuleSets;
 use mesh_model::id::{NetworkId, NodeId, ServiceId, TaskId};
-use mesh_model::meta::Labels;
 use mesh_model::network::{self, HOST_ID, Vni};
-use mesh_model::service::{self, AFFINITY_LABEL, BALANCING_LABEL, NEW_FLOWS_LABEL, PublishMode, RETURN_LABEL};
+use mesh_model::service;
 use mesh_model::state::TaskState;
-use serde::de::DeserializeOwned;
-use serde::de::value::StrDeserializer;
 
+use self::services::{has_ipv6, service_name};
+use self::slices::Slice;
 use crate::network::task_network::{Readiness, TaskNetwork};
 use crate::network::veth::{VethSpec, host_name};
 use crate::network::{bridge_network, ipv6};
@@ -39,6 +41,8 @@ use crate::peers::encryption::Stages;
 pub(super) use self::access::flow_name;
 pub(super) use self::firewall::{FirewallSubnets, firewall};
 pub(super) use self::gossip_state::GossipState;
+pub(super) use self::services::is_rigid;
+pub(super) use self::slices::{GroupId, Slicer};
 pub(super) use self::stale_addresses::{StaleAddresses, Upstreams};
 pub use crate::network::host::Host;
 pub use crate::network::host::Publishing;
@@ -84,28 +88,142 @@ pub(super) struct NodeFacts {
 /// The number of tasks or services omitted from the data path, by reason.
 pub(super) type Omitted = BTreeMap<String, usize>;
 
-/// Returns the desired state and what had to be omitted from it.
-pub(super) fn desired(
-    assignments: &Assignments,
-    facts: &NodeFacts,
-    links: &BTreeMap<TaskId, TaskNetwork>,
-    gossip_state: &GossipState,
-    version: u64,
-) -> (Desired, Omitted) {
-    let mut desired = Desired {
-        version,
-        node: host::local_node(facts, assignments),
-        nodes: members(assignments, facts),
-        networks: assignments.networks.values().filter_map(|network| overlay(network, assignments, facts)).collect(),
-        services: Vec::new(),
-        endpoints: Vec::new(),
-        access: Default::default(),
-    };
-    let networks: BTreeSet<NetworkId> =
-        assignments.networks.values().filter(|network| network.vni.is_some()).map(|network| network.id).collect();
-    let made = services(assignments, &networks, &facts.stale, &mut desired.services);
-    let (unreachable, mut omitted) =
-        (unreachable_members(assignments, facts), exclude_reserved_ports(&mut desired, facts));
+/// Derives the desired state. It keeps the groups of its last pass, and derives again only those that a change concerns.
+#[derive(Default)]
+pub(super) struct Derivation {
+    slicer: Slicer,
+    /// None before the first pass.
+    outside: Option<Outside>,
+    /// The groups before the rules between them apply.
+    groups: Groups,
+    omitted: BTreeMap<GroupId, Omitted>,
+}
+
+/// The nodes and networks of the desired state, and what they were derived from.
+struct Outside {
+    assignments: Assignments,
+    facts: NodeFacts,
+    has_bridge: bool,
+    nodes: Arc<Vec<Member>>,
+    networks: Arc<Vec<Network>>,
+    floating: Vec<IpAddr>,
+}
+
+impl Derivation {
+    /// Returns the desired state and what had to be omitted from it.
+    pub(super) fn follow(
+        &mut self,
+        assignments: &Assignments,
+        facts: &NodeFacts,
+        links: &BTreeMap<TaskId, TaskNetwork>,
+        gossip_state: &GossipState,
+        version: u64,
+    ) -> (Desired, Omitted) {
+        let mut changed = self.slicer.follow(assignments, gossip_state, links);
+        match self.outside.as_ref().map(|outside| &outside.facts).filter(|before| before.are_alike_for_groups(facts)) {
+            None => changed.extend(self.slicer.all()),
+            Some(before) => {
+                let pairs = before.stale.keys().chain(facts.stale.keys());
+                let differing = pairs.filter(|pair| before.stale.get(pair) != facts.stale.get(pair));
+                changed.extend(differing.map(|(service, _)| service.to_u128()));
+            }
+        }
+        let has_bridge = links.values().any(|linked| !linked.own.is_empty());
+        let outside = self.outside.take().filter(|outside| outside.is_of(assignments, facts, has_bridge));
+        let Outside { nodes, networks, floating, .. } =
+            self.outside.insert(outside.unwrap_or_else(|| Outside::of(assignments, facts, has_bridge)));
+        let (nodes, networks, floating) = (Arc::clone(nodes), Arc::clone(networks), floating.clone());
+        let node = host::local_node(facts, assignments);
+        let mut desired = Desired { version, node, nodes, floating, networks, groups: Groups::new() };
+        self.derive_groups(&changed, facts, gossip_state, &mut desired);
+
+        let mut omitted = Omitted::new();
+        for (why, count) in self.omitted.values().flatten() {
+            *omitted.entry(why.clone()).or_default() += count;
+        }
+        desired.node.egress.extend(firewall::of_services(assignments, links));
+        desired.node.source_ports = source_ports::of_tasks(assignments, links);
+        ports::remove_taken_host_ports(&mut desired.groups);
+        ports::fit_ports(&mut desired, &mut omitted);
+        host::add_stand_in(&mut desired, facts);
+        (desired, omitted)
+    }
+
+    /// Derives these groups again, and gives `desired` all.
+    fn derive_groups(
+        &mut self,
+        changed: &BTreeSet<GroupId>,
+        facts: &NodeFacts,
+        gossip_state: &GossipState,
+        desired: &mut Desired,
+    ) {
+        for id in changed {
+            let (group, omitted) = group(&self.slicer.slice(*id), facts, gossip_state, desired);
+            self.groups.remove(id);
+            self.omitted.remove(id);
+            desired.groups.extend((group != Group::default()).then(|| (*id, Arc::new(group))));
+            self.omitted.extend((!omitted.is_empty()).then_some((*id, omitted)));
+        }
+        if !desired.groups.is_empty() {
+            for (id, wrong) in desired.remove_invalid() {
+                *self.omitted.entry(id).or_default().entry(wrong.to_string()).or_default() += 1;
+            }
+        }
+        self.groups.extend(std::mem::take(&mut desired.groups));
+        desired.groups.clone_from(&self.groups);
+    }
+}
+
+impl Outside {
+    fn of(assignments: &Assignments, facts: &NodeFacts, has_bridge: bool) -> Self {
+        let overlays = assignments.networks.values().filter_map(|network| overlay(network, assignments, facts));
+        let floating = assignments.members.values().flat_map(|member| &member.floating).map(|cidr| cidr.address);
+        let Assignments { members, networks, encryption, .. } = assignments.clone();
+        Self {
+            assignments: Assignments { networks, members, encryption, ..Assignments::default() },
+            facts: facts.clone(),
+            has_bridge,
+            nodes: Arc::new(self::members(assignments, facts)),
+            networks: Arc::new(overlays.chain(has_bridge.then(|| bridge_network::network(facts.host.mtu))).collect()),
+            floating: BTreeSet::from_iter(floating).into_iter().collect(),
+        }
+    }
+
+    fn is_of(&self, assignments: &Assignments, facts: &NodeFacts, has_bridge: bool) -> bool {
+        let Assignments { members, networks, encryption, .. } = &self.assignments;
+        (members, networks, encryption) == (&assignments.members, &assignments.networks, &assignments.encryption)
+            && (&self.facts, self.has_bridge) == (facts, has_bridge)
+    }
+}
+
+impl NodeFacts {
+    /// Whether groups are the same with the other facts, apart from their stale addresses.
+    fn are_alike_for_groups(&self, other: &Self) -> bool {
+        let [ours, theirs] = [self, other].map(|facts| {
+            let Self {
+                node,
+                vtep,
+                host,
+                port,
+                reserved_ports,
+                firewall: _,
+                masquerade_ports: _,
+                salt: _,
+                esp: _,
+                stages: _,
+                stale: _,
+            } = facts;
+            (node, vtep, host, port, reserved_ports)
+        });
+        ours == theirs
+    }
+}
+
+/// The group of a slice, and what had to be omitted from it. `desired` has the node and the networks.
+fn group(slice: &Slice, facts: &NodeFacts, gossip_state: &GossipState, desired: &Desired) -> (Group, Omitted) {
+    let (Slice { assignments, links }, mut group) = (slice, Group::default());
+    let made = services::add(assignments, &facts.stale, &mut group.services);
+    let mut omitted = ports::exclude_reserved_ports(&mut group, &desired.node, facts);
     let drains = gossip_state.drains(assignments);
     for backend in assignments.backends.values() {
         let local = backend.node == facts.node;
@@ -115,8 +233,8 @@ pub(super) fn desired(
         if !reached || gossip_state.gone.contains(&backend.id) {
             continue;
         }
-        if let Some(why) = unreachable.get(&backend.node) {
-            *omitted.entry(why.clone()).or_default() += 1;
+        if let Some(why) = assignments.members.get(&backend.node).and_then(|member| lacks_tunnel(member, facts)) {
+            *omitted.entry(why).or_default() += 1;
             continue;
         }
         let linked = links.get(&backend.id);
@@ -127,24 +245,16 @@ pub(super) fn desired(
         let is_idle = backend.is_non_serving || gossip_state.has_exited(backend.id);
         let of_none = is_idle.then(|| Backend { service: None, ..backend.clone() });
         let backend = of_none.as_ref().unwrap_or(backend);
-        let first = desired.endpoints.len();
-        endpoints(backend, drains(backend), linked.filter(|_| local), assignments, &made, &mut desired.endpoints);
-        desired
+        let first = group.endpoints.len();
+        endpoints(backend, drains(backend), linked.filter(|_| local), assignments, &made, &mut group.endpoints);
+        group
             .endpoints
             .iter_mut()
             .skip(first)
             .for_each(|it| it.is_silent = gossip_state.silent.contains(&backend.node));
     }
-    let is_own = |linked: &TaskNetwork| !linked.own.is_empty();
-    if links.values().any(is_own) {
-        desired.networks.push(bridge_network::network(facts.host.mtu));
-    }
-    desired.endpoints.extend(
-        links
-            .iter()
-            .filter(|(_, linked)| is_own(linked))
-            .filter_map(|(task, linked)| bridge_endpoint(*task, linked, assignments, facts)),
-    );
+    let bridged = links.iter().filter(|(_, linked)| !linked.own.is_empty());
+    group.endpoints.extend(bridged.filter_map(|(task, linked)| bridge_endpoint(*task, linked, assignments, facts)));
     // Tasks that are starting or not yet healthy may already open connections. Their own node must balance to them
     // first, because other nodes do so as soon as the task is reported running.
     let is_known = |task: TaskId| assignments.backends.get(&task).is_some_and(|backend| !backend.is_non_serving);
@@ -153,19 +263,13 @@ pub(super) fn desired(
             let serves = linked.readiness >= Readiness::Listening
                 && (assigned.task.desired_state <= TaskState::Running || assigned.task.is_spared());
             let backend = own_backend(&assigned.task, facts.node, serves);
-            endpoints(&backend, false, Some(linked), assignments, &made, &mut desired.endpoints);
+            endpoints(&backend, false, Some(linked), assignments, &made, &mut group.endpoints);
         }
     }
-    add_host_ports(&mut desired, links, assignments);
-    desired.node.egress.extend(firewall::of_services(assignments, links));
-    desired.node.source_ports = source_ports::of_tasks(assignments, links);
-    desired.access = access::access(assignments, &Vec::from_iter(made.into_keys()), &desired.endpoints);
-    fit_ports(&mut desired, &mut omitted);
-    host::publish(&mut desired, facts);
-    for wrong in desired.remove_invalid() {
-        *omitted.entry(wrong.to_string()).or_default() += 1;
-    }
-    (desired, omitted)
+    ports::add_host_ports(&mut group, &desired.networks, slice);
+    group.access = access::access(assignments, &Vec::from_iter(made.into_keys()), &group.endpoints);
+    host::restrict_ports(&mut group, &desired.networks, facts);
+    (group, omitted)
 }
 
 /// A local task that the managers do not list as serving yet.
@@ -175,119 +279,6 @@ fn own_backend(task: &mesh_model::task::Task, node: NodeId, serves: bool) -> Bac
         networks: task.networks.clone(),
         ..Backend::new(task.id, task.service_id.filter(|_| serves), node)
     }
-}
-
-/// Adds each service once per network. Returns the pairs added, and whether the service publishes ports.
-fn services(
-    assignments: &Assignments,
-    networks: &BTreeSet<NetworkId>,
-    stale: &StaleAddresses,
-    into: &mut Vec<Service>,
-) -> BTreeMap<(ServiceId, NetworkId), bool> {
-    let mut made = BTreeMap::new();
-    // Count from assignments only, not from local knowledge: Maglev tables must have the same size on all nodes.
-    let mut tasks: BTreeMap<ServiceId, (usize, Attached)> = BTreeMap::new();
-    for backend in assignments.backends.values().filter(|backend| !backend.is_non_serving) {
-        let Some(service) = backend.service else { continue };
-        let (count, attached) = tasks.entry(service).or_default();
-        *count += 1;
-        for attachment in &backend.networks {
-            *attached.entry(attachment.network_id).or_default() += usize::from(!backend.draining);
-        }
-    }
-    let ingress = assignments.networks.values().find(|network| network.spec.ingress);
-    for service in assignments.services.values() {
-        let (tasks, attached) = tasks.remove(&service.id).unwrap_or_default();
-        // While an update moves tasks between networks, the service stays reachable in the old one.
-        let mut all = service_networks(service, assignments);
-        all.extend(attached.keys().filter(|network| !all.contains(network)).copied().collect::<Vec<_>>());
-        all.retain(|network| networks.contains(network));
-        // Prefer networks with IPv6, since the task then has none elsewhere. Replies cannot leave an internal network.
-        all.sort_by_key(|network| (is_internal(assignments, *network), !has_ipv6(assignments, *network)));
-        let out =
-            all.iter().copied().filter(|network| !is_internal(assignments, *network) && attached.contains_key(network));
-        let ports_in = most_attached(&out.collect::<Vec<_>>(), &attached).or_else(|| most_attached(&all, &attached));
-        let is_encrypted = encrypts_ports(&all, ingress, assignments);
-        for network in all {
-            made.insert((service.id, network), publishes(service));
-            let mut balanced = balanced(service, network, Some(network) == ports_in, tasks);
-            // Nodes switch the ports to another network at different times, so every network must accept the traffic.
-            balanced.published = publishes(service);
-            balanced.ports_of =
-                ports_in.filter(|_| balanced.published).map(|network| service_name(service.id, network));
-            balanced.encrypted = is_encrypted;
-            // Other nodes remember the tasks that are gone, so those of today say nothing.
-            balanced.substitutes = !balanced.balancing.is_rigid();
-            balanced.stale = stale.get(&(service.id, network)).cloned().unwrap_or_default();
-            former_targets::add(&mut balanced.ports, service, assignments);
-            into.push(balanced);
-        }
-    }
-    made
-}
-
-/// Whether traffic to the published ports of a service in these networks is encrypted between nodes.
-fn encrypts_ports(networks: &[NetworkId], ingress: Option<&network::Network>, assignments: &Assignments) -> bool {
-    let own = networks.iter().filter_map(|network| assignments.networks.get(network));
-    own.chain(ingress).any(|network| network.spec.is_encrypted())
-}
-
-fn is_internal(assignments: &Assignments, network: NetworkId) -> bool {
-    assignments.networks.get(&network).is_some_and(|network| network.spec.internal)
-}
-
-fn has_ipv6(assignments: &Assignments, network: NetworkId) -> bool {
-    let network = assignments.networks.get(&network);
-    network.is_some_and(|network| network.subnets.iter().any(|subnet| subnet.subnet.address.is_ipv6()))
-}
-
-/// Removes the swarm's own ports from services. A node that lost them could not even learn that the service was removed.
-fn exclude_reserved_ports(desired: &mut Desired, facts: &NodeFacts) -> Omitted {
-    let mut omitted = Omitted::new();
-    let reserved_ports =
-        facts.reserved_ports.iter().filter_map(|(protocol, number)| Some((carried(*protocol)?, *number)));
-    let tunnels = desired.node.esp.udp_port.map(|port| port.get()).into_iter().chain([facts.port]);
-    let reserved_ports: Vec<_> = reserved_ports.chain(tunnels.map(|port| (Protocol::Udp, port))).collect();
-    for service in &mut desired.services {
-        service.ports.retain(|port| {
-            let is_reserved = reserved_ports.contains(&(port.protocol, port.published));
-            if is_reserved {
-                *omitted.entry(format!("port {} {REASON_RESERVED}", port.published)).or_default() += 1;
-            }
-            !is_reserved
-        });
-    }
-    omitted
-}
-
-/// Truncates port lists that overflow the SERVICES map on a node with many addresses. The longest list loses its last ports.
-fn fit_ports(desired: &mut Desired, omitted: &mut Omitted) {
-    let addresses = desired.node.addresses.len() + desired.node.floating.len();
-    let vips: usize = desired.services.iter().map(|service| service.vips.len() + service.stale.len()).sum();
-    // One entry per address, plus one per family for packets that other nodes forward.
-    let mut room = (MAX_SERVICES as usize).saturating_sub(vips) / (addresses + 2);
-    let of_services = desired.services.iter_mut().map(|service| &mut service.ports);
-    let mut all: Vec<_> = of_services.chain(desired.endpoints.iter_mut().map(|endpoint| &mut endpoint.ports)).collect();
-    all.sort_by_key(|ports| ports.len());
-    for ports in all {
-        let fitting = ports.len().min(room);
-        room -= fitting;
-        if let Some(first) = ports.get(fitting) {
-            let why = format!("ports from {} on, at {addresses} addresses, {REASON_MAP_FULL}", first.published);
-            omitted.insert(why, ports.len() - fitting);
-            ports.truncate(fitting);
-        }
-    }
-}
-
-/// A service's task count per network, excluding draining tasks.
-type Attached = BTreeMap<NetworkId, usize>;
-
-/// The network with the most tasks; the first one on a tie.
-fn most_attached(networks: &[NetworkId], attached: &Attached) -> Option<NetworkId> {
-    let indexed = networks.iter().enumerate();
-    let most = indexed.max_by_key(|(index, network)| (attached.get(network).copied(), std::cmp::Reverse(*index)));
-    most.map(|(_, network)| *network)
 }
 
 /// The endpoint of a task in the bridge network.
@@ -313,50 +304,16 @@ fn bridge_endpoint(
     })
 }
 
-/// Adds host-mode ports to each task's egress endpoint (see `veth`). An ingress port wins a conflict that the managers missed.
-fn add_host_ports(desired: &mut Desired, links: &BTreeMap<TaskId, TaskNetwork>, assignments: &Assignments) {
-    let of_services = desired.services.iter().flat_map(|service| &service.ports);
-    let mut taken: BTreeSet<_> = of_services.map(|port| (port.protocol, port.published)).collect();
-    for (id, linked) in links.iter().filter(|(_, linked)| !linked.ports.is_empty()) {
-        let service = assignments.tasks.get(id).and_then(|assigned| assigned.task.service_id);
-        let labels = service.and_then(|id| assignments.services.get(&id)).map(|service| &service.labels);
-        let own = host_ports(&linked.ports, labels).into_iter();
-        let own = own.filter(|port| taken.insert((port.protocol, port.published)));
-        let own: Vec<_> = own.collect();
-        let internal =
-            |endpoint: &Endpoint| desired.networks.iter().any(|it| it.name == endpoint.network && it.internal);
-        let index = |endpoint: &Endpoint| linked.names.iter().position(|name| endpoint.link.as_ref() == Some(name));
-        let ends = desired.endpoints.iter().enumerate();
-        let has_ipv6 = |endpoint: &Endpoint| endpoint.addresses.iter().any(IpAddr::is_ipv6);
-        let rank = |endpoint: &Endpoint| (endpoint.link != linked.pinned_link, internal(endpoint), !has_ipv6(endpoint));
-        let ends = ends.filter_map(|(at, endpoint)| Some(((rank(endpoint), index(endpoint)?), at)));
-        if let Some((_, at)) = ends.min() {
-            desired.endpoints[at].ports = own;
-        }
-    }
-}
-
-/// Merges the bindings of each port. Those to a loopback address are served by a proxy instead.
-fn host_ports(bindings: &[service::Port], labels: Option<&Labels>) -> Vec<Port> {
-    let mut merged: BTreeMap<_, Port> = BTreeMap::new();
-    for binding in bindings.iter().filter(|binding| !binding.is_on_loopback()) {
-        let Some(port) = port(binding, labels) else { continue };
-        let port = merged.entry((port.published, port.protocol)).or_insert(port);
-        port.bind.extend(binding.host_ip.map(|address| Bind::Subnet(Subnet::host(address))));
-    }
-    merged.into_values().collect()
-}
-
 /// A member's VTEP in the address family of the local one.
 fn vtep(member: &Reached, facts: &NodeFacts) -> Option<IpAddr> {
     member.vteps.iter().copied().find(|vtep| vtep.is_ipv4() == facts.vtep.is_ipv4())
 }
 
-/// Members without a usable VTEP, with the reason.
-fn unreachable_members(assignments: &Assignments, facts: &NodeFacts) -> BTreeMap<NodeId, String> {
+/// Why another member has no usable VTEP.
+fn lacks_tunnel(member: &Reached, facts: &NodeFacts) -> Option<String> {
     let family = if facts.vtep.is_ipv4() { "IPv4" } else { "IPv6" };
-    let others = assignments.members.values().filter(|member| member.id != facts.node && vtep(member, facts).is_none());
-    others.map(|member| (member.id, format!("node {} has no {family} address for tunnels", member.hostname))).collect()
+    let lacks_one = member.id != facts.node && vtep(member, facts).is_none();
+    lacks_one.then(|| format!("node {} has no {family} address for tunnels", member.hostname))
 }
 
 fn members(assignments: &Assignments, facts: &NodeFacts) -> Vec<Member> {
@@ -402,94 +359,6 @@ fn mtu(network: &network::Network, assignments: &Assignments, facts: &NodeFacts)
     let for_esp = underlay.saturating_sub(if is_in_udp { esp::UDP_LEN } else { 0 });
     let path = if network.spec.is_encrypted() || has_pairs { esp::max_inner_len(for_esp, is_v4) } else { underlay };
     path.saturating_sub(overhead)
-}
-
-/// Whether the service has ingress-mode ports.
-fn publishes(service: &ServiceEndpoint) -> bool {
-    service.endpoint.ports.iter().any(|port| port.publish_mode == PublishMode::Ingress)
-}
-
-/// The networks in which a service is balanced: its own, plus ingress if none of them has egress.
-fn service_networks(service: &ServiceEndpoint, assignments: &Assignments) -> Vec<NetworkId> {
-    let mut networks: Vec<_> = service.networks.iter().map(|network| network.network_id).collect();
-    if networks.is_empty() || publishes(service) && networks.iter().all(|network| is_internal(assignments, *network)) {
-        networks.extend(assignments.networks.values().filter(|network| network.spec.ingress).map(|network| network.id));
-    }
-    networks
-}
-
-fn service_name(service: ServiceId, network: NetworkId) -> String {
-    format!("{service}@{network}")
-}
-
-/// A service in one of its networks. Only one network carries the published ports.
-fn balanced(service: &ServiceEndpoint, network: NetworkId, has_ports: bool, tasks: usize) -> Service {
-    let vips = service.endpoint.vips.iter().filter(|vip| vip.network_id == network).map(|vip| vip.address.address);
-    let ports = service.endpoint.ports.iter().filter(|port| has_ports && port.publish_mode == PublishMode::Ingress);
-    // Docker's rules would translate the probes of the gate, and so deny every client.
-    let ungated = |port| Port { is_ungated: service.is_imported, ..port };
-    Service {
-        name: service_name(service.id, network),
-        network: network.to_string(),
-        vips: vips.collect(),
-        ports: ports.filter_map(|published| port(published, Some(&service.labels))).map(ungated).collect(),
-        return_path: named(service.labels.get(RETURN_LABEL)),
-        balancing: named(service.labels.get(BALANCING_LABEL)),
-        affinity_seconds: service.labels.get(AFFINITY_LABEL).and_then(|text| text.parse().ok()),
-        slots: Some(slots(service, tasks)),
-        // A stored label may have any value.
-        new_flows_per_second: service
-            .labels
-            .get(NEW_FLOWS_LABEL)
-            .and_then(|text| text.parse().ok())
-            .map(NonZeroU32::get),
-        ..Service::default()
-    }
-}
-
-/// Whether each task of a service keeps its clients, however it serves them.
-pub(super) fn is_rigid(assignments: &Assignments, service: ServiceId) -> bool {
-    let policy = |service: &ServiceEndpoint| named::<Balancing>(service.labels.get(BALANCING_LABEL));
-    assignments.services.get(&service).is_none_or(|service| policy(service).is_rigid())
-}
-
-/// Parses a label value as an enum of the desired state. The API rejects unknown values.
-fn named<T: Default + DeserializeOwned>(word: Option<&String>) -> T {
-    let read = |word: &String| T::deserialize(StrDeserializer::<serde::de::value::Error>::new(word)).ok();
-    word.and_then(read).unwrap_or_default()
-}
-
-/// Size of a service's Maglev table: room for twice its highest replica count, as a start-first update needs. The table
-/// never shrinks, because that would cut connections of the remaining tasks.
-fn slots(service: &ServiceEndpoint, tasks: usize) -> u32 {
-    let most = usize::try_from(service.endpoint.most_tasks).unwrap_or(usize::MAX).saturating_mul(2);
-    maglev::size(most.max(tasks), 0)
-}
-
-/// SCTP is not supported; the API rejects such ports.
-const fn carried(protocol: service::Protocol) -> Option<Protocol> {
-    match protocol {
-        service::Protocol::Tcp => Some(Protocol::Tcp),
-        service::Protocol::Udp => Some(Protocol::Udp),
-        service::Protocol::Sctp => None,
-    }
-}
-
-fn port(port: &service::Port, labels: Option<&Labels>) -> Option<Port> {
-    let protocol = carried(port.protocol)?;
-    // Fast path: most services have no port labels, and some have ten thousand ports.
-    let labels = labels.filter(|labels| service::has_port_labels(labels));
-    let label = |what| labels?.get(&service::port_label(port.published_port, what));
-    let subnets = |what| Vec::from_iter(label(what).into_iter().flat_map(|list| mesh_model::firewall::subnets(list)));
-    let (mut allow, deny) = (subnets("allow"), subnets("deny"));
-    // The API rejects a prefix that is both allowed and denied. Here it would invalidate the whole desired state.
-    allow.retain(|allowed| deny.iter().all(|denied| denied.to_prefix() != allowed.to_prefix()));
-    let bind = label("bind")
-        .into_iter()
-        .flat_map(|list| list.split(','))
-        .map(|part| Bind::from(part.trim().to_owned()))
-        .collect();
-    Some(Port { allow, deny, bind, ..Port::new(protocol, port.published_port, port.target_port) })
 }
 
 fn endpoints(

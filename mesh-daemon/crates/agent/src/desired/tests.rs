@@ -1,11 +1,24 @@
 use mesh_datapath::desired::{Balancing, ReturnPath};
-use mesh_model::assignment::TunnelSettings;
+use mesh_model::assignment::{ServiceEndpoint, TunnelSettings};
+use mesh_model::meta::Labels;
 use mesh_model::service::{BALANCINGS, RETURN_PATHS};
 use mesh_model::task::{NetworkAttachment, NetworkAttachmentSpec, Task, TaskSpec};
 
+use super::services::{Attached, most_attached, named};
 use super::*;
 
-fn facts(vtep: &str, salt: u32) -> NodeFacts {
+/// The result of a first pass.
+pub(super) fn desired(
+    assignments: &Assignments,
+    facts: &NodeFacts,
+    links: &BTreeMap<TaskId, TaskNetwork>,
+    gossip_state: &GossipState,
+    version: u64,
+) -> (Desired, Omitted) {
+    Derivation::default().follow(assignments, facts, links, gossip_state, version)
+}
+
+pub(super) fn facts(vtep: &str, salt: u32) -> NodeFacts {
     NodeFacts {
         stages: crate::peers::encryption::Stages::new(),
         stale: StaleAddresses::new(),
@@ -46,7 +59,7 @@ fn ports_lead_to_the_network_in_which_most_tasks_are() {
 const NETWORK: NetworkId = NetworkId::from_u128(5);
 const SERVICE: ServiceId = ServiceId::from_u128(6);
 
-fn member(number: u128, vteps: &[&str]) -> Reached {
+pub(super) fn member(number: u128, vteps: &[&str]) -> Reached {
     Reached {
         onset: mesh_model::encryption::Onset::default(),
         id: NodeId::from_u128(number),
@@ -63,7 +76,7 @@ fn member(number: u128, vteps: &[&str]) -> Reached {
     }
 }
 
-fn attachment(number: u8) -> NetworkAttachment {
+pub(super) fn attachment(number: u8) -> NetworkAttachment {
     NetworkAttachment {
         network_id: NETWORK,
         link: None,
@@ -81,7 +94,7 @@ fn backend(number: u8) -> Backend {
     }
 }
 
-fn service_endpoint() -> ServiceEndpoint {
+pub(super) fn service_endpoint() -> ServiceEndpoint {
     let network = NetworkAttachmentSpec {
         network_id: NETWORK,
         aliases: Vec::new(),
@@ -105,7 +118,7 @@ fn assignments(members: &[Reached]) -> Assignments {
     network.vni = Some(Vni(5000));
     let tasks = members.iter().map(|member| backend(u8::try_from(member.id.to_u128()).unwrap()));
     Assignments {
-        networks: [(NETWORK, network)].into(),
+        networks: vec![(NETWORK, network)].into(),
         members: members.iter().map(|member| (member.id, member.clone())).collect(),
         backends: tasks.map(|backend| (backend.id, backend)).collect(),
         ..Assignments::default()
@@ -118,7 +131,7 @@ fn a_node_without_a_tunnel_from_here_costs_its_own_tasks_and_no_other() {
     let (desired, omitted) =
         desired(&assignments, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
     assert_eq!(desired.check(), Ok(()));
-    let nodes: Vec<_> = desired.endpoints.iter().map(|endpoint| endpoint.node.clone()).collect();
+    let nodes: Vec<_> = desired.endpoints().map(|endpoint| endpoint.node.clone()).collect();
     assert_eq!(nodes, [NodeId::from_u128(2).to_string()]);
     let why = |node: &str| (format!("node {node} has no IPv4 address for tunnels"), 1);
     assert_eq!(omitted, [why("n3"), why("n4")].into());
@@ -129,7 +142,7 @@ fn tasks_of_a_node_that_seems_dead_keep_what_connections_they_have() {
     let assignments = assignments(&[member(2, &["192.0.2.2"]), member(3, &["192.0.2.3"])]);
     let gossip_state = GossipState { dead: [NodeId::from_u128(3)].into(), ..GossipState::default() };
     let (desired, _) = desired(&assignments, &facts("192.0.2.1", 1), &BTreeMap::new(), &gossip_state, 1);
-    let draining: Vec<_> = desired.endpoints.iter().map(|endpoint| endpoint.draining).collect();
+    let draining: Vec<_> = desired.endpoints().map(|endpoint| endpoint.draining).collect();
     assert_eq!(draining, [false, true]);
 }
 
@@ -140,7 +153,8 @@ fn tasks_that_are_cut_off_drain_unless_most_are() {
         members.iter_mut().take(reporting).for_each(|member| member.cut_off = vec!["web".to_owned()]);
         let mut assignments = assignments(&members);
         assignments.services.insert(SERVICE, service_endpoint());
-        assignments.backends.values_mut().for_each(|backend| backend.service = Some(SERVICE));
+        let of_service = |(id, backend)| (id, Backend { service: Some(SERVICE), ..backend });
+        assignments.backends = assignments.backends.into_iter().map(of_service).collect();
         let gossip_state = GossipState::default();
         assert_eq!(Vec::from_iter(assignments.backends.values().map(gossip_state.drains(&assignments))), expected);
     }
@@ -155,7 +169,7 @@ fn a_port_by_which_nodes_speak_is_no_services() {
     assignments.services.insert(SERVICE, web);
     let (desired, omitted) =
         desired(&assignments, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
-    let published: Vec<_> = desired.services[0].ports.iter().map(|port| port.published).collect();
+    let published: Vec<_> = desired.services().next().unwrap().ports.iter().map(|port| port.published).collect();
     assert_eq!(published, [8080]);
     assert_eq!(omitted, [("port 2377 is reserved by the swarm".to_owned(), 1)].into());
 }
@@ -179,7 +193,7 @@ fn published_ports_are_reached_by_both_families_if_a_network_has_both() {
     web.endpoint.ports = vec![service::Port { published_port: 80, target_port: 80, ..service::Port::default() }];
     assignments.services.insert(SERVICE, web);
     let (desired, _) = desired(&assignments, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
-    let with_ports = desired.services.iter().filter(|service| !service.ports.is_empty());
+    let with_ports = desired.services().filter(|service| !service.ports.is_empty());
     assert_eq!(with_ports.map(|service| &*service.network).collect::<Vec<_>>(), [other.to_string()]);
 }
 
@@ -199,7 +213,7 @@ fn published_ports_lead_to_a_network_from_which_answers_come_back() {
         web.endpoint.ports = vec![service::Port { published_port: 80, target_port: 80, ..service::Port::default() }];
         assignments.services.insert(SERVICE, web);
         let (desired, _) = desired(&assignments, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
-        let with_ports = desired.services.iter().filter(|service| !service.ports.is_empty());
+        let with_ports = desired.services().filter(|service| !service.ports.is_empty());
         assert_eq!(with_ports.map(|service| &*service.network).collect::<Vec<_>>(), [expected.0.to_string()]);
     }
 }
@@ -216,10 +230,9 @@ fn published_ports_reach_tasks_in_every_network_of_theirs() {
     web.endpoint.ports = vec![service::Port { published_port: 80, target_port: 80, ..service::Port::default() }];
     let published = |assignments: &Assignments| {
         let (desired, _) = desired(assignments, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
-        let with_ports = desired.services.iter().find(|service| !service.ports.is_empty()).map(|service| &service.name);
+        let with_ports = desired.services().find(|service| !service.ports.is_empty()).map(|service| &service.name);
         desired
-            .services
-            .iter()
+            .services()
             .map(|service| service.published && service.ports_of.as_ref() == with_ports)
             .collect::<Vec<_>>()
     };
@@ -237,7 +250,7 @@ fn published_ports_reach_tasks_in_every_network_of_theirs() {
         let attached = |id: &NetworkId| NetworkAttachment { network_id: *id, ..attachment(7) };
         task.networks = of_task.iter().map(attached).collect();
         assignments.services.insert(SERVICE, web.clone());
-        assignments.backends = [(task.id, task.clone())].into();
+        assignments.backends = vec![(task.id, task.clone())].into();
         assert_eq!(published(&assignments), vec![true; expected], "{of_service:?} {of_task:?}");
     }
 }
@@ -268,7 +281,7 @@ fn a_task_serves_on_its_own_node_before_the_managers_say_so() {
         assignments.tasks.insert(id, assigned);
         links.get_mut(&id).unwrap().readiness = if ready { Readiness::Listening } else { Readiness::Starting };
         let (desired, _) = desired(&assignments, &facts("192.0.2.1", 1), &links, &GossipState::default(), 1);
-        assert_eq!(desired.endpoints[0].service.is_some(), serves, "{wanted:?}, ready: {ready}");
+        assert_eq!(desired.endpoints().next().unwrap().service.is_some(), serves, "{wanted:?}, ready: {ready}");
     }
 }
 
@@ -282,7 +295,8 @@ fn a_task_of_an_encrypted_network_has_smaller_packets_and_is_refused_where_the_k
         }
         (id, network)
     };
-    let assignments = Assignments { networks: [network(2, false), network(3, true)].into(), ..Assignments::default() };
+    let assignments =
+        Assignments { networks: vec![network(2, false), network(3, true)].into(), ..Assignments::default() };
     let mut task = Task::new(TaskId::from_u128(1), None, TaskSpec::default());
     let attached = |id: &NetworkId| NetworkAttachment {
         network_id: *id,
@@ -303,8 +317,8 @@ fn a_task_of_an_encrypted_network_has_smaller_packets_and_is_refused_where_the_k
     assert_eq!(in_udp.unwrap().iter().map(|veth_spec| veth_spec.mtu).collect::<Vec<_>>(), [1450, 1388]);
     for (option, sizes) in [("1400", [1350, 1296]), ("0", [1450, 1396])] {
         let mut assignments = assignments.clone();
-        for network in assignments.networks.values_mut() {
-            network.spec.options.insert(network::MTU_OPTION.to_owned(), option.to_owned());
+        for id in [2, 3].map(NetworkId::from_u128) {
+            assignments.networks[&id].spec.options.insert(network::MTU_OPTION.to_owned(), option.to_owned());
         }
         let veth_specs = veth_specs(&assigned, &assignments, &facts("192.0.2.1", 1)).unwrap();
         assert_eq!(veth_specs.iter().map(|veth_spec| veth_spec.mtu).collect::<Vec<_>>(), sizes);
@@ -331,7 +345,7 @@ fn ports_are_encrypted_with_a_network_of_their_service_or_the_ingress_network() 
         assignments.networks.insert(dark.id, dark);
         assignments.services.insert(SERVICE, web);
         let (desired, _) = desired(&assignments, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
-        let with_ports = desired.services.iter().find(|service| !service.ports.is_empty()).unwrap();
+        let with_ports = desired.services().find(|service| !service.ports.is_empty()).unwrap();
         assert_eq!(with_ports.encrypted, expected, "{is_in} {ingress}");
     }
 }
@@ -359,7 +373,7 @@ fn ports_that_do_not_fit_a_node_of_many_addresses_cost_the_largest_service_alone
     }
     facts.host.addresses = (1..=14).map(|last| [192, 0, 2, last].into()).collect();
     let (desired, omitted) = desired(&assignments, &facts, &BTreeMap::new(), &GossipState::default(), 1);
-    assert_eq!(desired.services.iter().map(|service| service.ports.len()).collect::<Vec<_>>(), [8191, 1]);
+    assert_eq!(desired.services().map(|service| service.ports.len()).collect::<Vec<_>>(), [8191, 1]);
     assert_eq!(
         omitted,
         [("ports from 18191 on, at 14 addresses, do not fit into the SERVICES map".to_owned(), 1809)].into()
@@ -373,7 +387,7 @@ fn a_gone_task_is_answered_for_until_its_time_is_over_or_another_has_its_address
     let mut published = ServiceEndpoint { id: ServiceId::from_u128(7), ..service_endpoint() };
     published.endpoint.ports.push(service::Port { published_port: 443, ..service::Port::default() });
     let mut assignments = assignments(&[]);
-    assignments.services = [(SERVICE, service_endpoint()), (published.id, published)].into();
+    assignments.services = vec![(SERVICE, service_endpoint()), (published.id, published)].into();
     let task = Task::new(proxy.id, proxy.service, TaskSpec::default());
     assignments.tasks.insert(proxy.id, AssignedTask { task, drained: false });
     let (mut upstreams, start) = (Upstreams::default(), tokio::time::Instant::now());

@@ -8,5 +8,6 @@ pub(crate) mod linger;
 pub(crate) mod loopback_proxy;
 pub(crate) mod mtu;
 pub(crate) mod ports;
+pub(crate) mod records;
 pub(crate) mod task_network;
 pub(crate) mod veth;

@@ -1,7 +1,8 @@
 //! Keeps the MTUs of running tasks' links and routes at those that a new task would get. The host's change when a VPN comes up, or jumbo
 //! frames are switched on. The kernel drops a redirected packet that is too long for its interface, and tells no one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use mesh_base::report::chain;
 use mesh_datapath::Desired;
@@ -16,7 +17,7 @@ use crate::Host;
 pub(crate) async fn follow(
     mut host: watch::Receiver<Host>,
     links: watch::Receiver<BTreeMap<TaskId, TaskNetwork>>,
-    mut desired: watch::Receiver<Option<Desired>>,
+    mut desired: watch::Receiver<Option<Arc<Desired>>>,
 ) {
     let mut checked = BTreeMap::new();
     loop {
@@ -47,9 +48,14 @@ pub(crate) async fn follow(
 }
 
 fn by_link(desired: &Desired, host: &Host) -> BTreeMap<String, Mtus> {
-    let networks: BTreeMap<_, _> = desired.networks.iter().map(|network| (&network.name, network.mtu)).collect();
+    let endpoints = Vec::from_iter(desired.endpoints().filter(|endpoint| endpoint.link.is_some()));
+    let used = BTreeSet::from_iter(endpoints.iter().map(|endpoint| &endpoint.network));
+    let networks = desired.networks.iter().filter(|network| used.contains(&network.name));
+    let networks = BTreeMap::from_iter(networks.map(|network| (&network.name, network.mtu)));
     let of =
         |network: u32| Mtus { network, outside: network.min(host.outside_mtu), link: network.max(host.largest_mtu) };
-    let endpoints = desired.endpoints.iter();
-    endpoints.filter_map(|endpoint| Some((endpoint.link.clone()?, of(*networks.get(&endpoint.network)?)))).collect()
+    endpoints
+        .iter()
+        .filter_map(|endpoint| Some((endpoint.link.clone()?, of(*networks.get(&endpoint.network)?))))
+        .collect()
 }

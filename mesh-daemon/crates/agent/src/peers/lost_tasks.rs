@@ -115,8 +115,10 @@ fn a_task_is_gone_once_its_host_is_silent_and_it_cannot_return() {
         ("its node is not down yet", true, false, false, 1, 0),
     ] {
         let both = [Backend { is_non_serving, draining, ..backend(1, 1) }, backend(2, other_slot)];
-        let assignments =
-            Assignments { backends: both.map(|backend| (backend.id, backend)).into(), ..Assignments::default() };
+        let assignments = Assignments {
+            backends: both.map(|backend| (backend.id, backend)).to_vec().into(),
+            ..Assignments::default()
+        };
         let silent = BTreeSet::from_iter(is_silent.then_some(NodeId::from_u128(1)));
         assert_eq!(gone(&assignments, &silent).len(), expected, "{what}");
     }

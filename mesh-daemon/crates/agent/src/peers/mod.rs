@@ -144,9 +144,8 @@ impl Peers {
         });
         self.unconfirmed.extend(&state.dead);
         state.unconfirmed.clone_from(&self.unconfirmed);
-        let hosts = BTreeSet::from_iter(
-            assignments.backends.values().map(|backend| backend.node).filter(|node| state.dead.contains(node)),
-        );
+        let backends = assignments.backends.values().take_while(|_| !state.dead.is_empty());
+        let hosts = BTreeSet::from_iter(backends.map(|backend| backend.node).filter(|node| state.dead.contains(node)));
         let silent = self
             .silent_hosts
             .follow(hosts.iter().filter_map(|node| Some((*node, assignments.members.get(node)?.gossip?))));
@@ -259,7 +258,7 @@ fn gossip_state(members: &Members, assignments: &Assignments) -> GossipState {
         state.lacks_substitution |= has_reported(member) && !report.substitutes;
         reports.extend(report.names_tasks().then_some((node, report)));
     }
-    for Backend { id, node, .. } in assignments.backends.values() {
+    for Backend { id, node, .. } in assignments.backends.values().take_while(|_| !reports.is_empty()) {
         let Some(report) = reports.get(node) else { continue };
         state.stopped.extend(report.is_stopped(*id).then_some(id));
         state.unhealthy.extend(report.is_unhealthy(*id).then_some(id));

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_base::atomic_file;
@@ -123,7 +124,7 @@ pub(crate) struct Probes {
     pub(crate) assignments: watch::Receiver<Assignments>,
     pub(crate) datapath: watch::Receiver<DatapathStatus>,
     pub(crate) desired_status: watch::Receiver<DesiredStatus>,
-    pub(crate) desired: watch::Receiver<Option<Desired>>,
+    pub(crate) desired: watch::Receiver<Option<Arc<Desired>>>,
     pub(crate) targets: watch::Receiver<Targets>,
     pub(crate) found: watch::Sender<Tunnels>,
     /// The steps towards [`encryption`] that echoes have led to.
@@ -142,7 +143,7 @@ impl Probes {
             tokio::time::sleep(PROBE_INTERVAL).await;
             let (before, sent, targets) = (take(&mut asked), take(&mut probed), self.targets.borrow().clone());
             let endpoint = |Desired { node, .. }: &Desired| SocketAddr::new(node.vtep, node.vxlan_port);
-            let own = self.desired.borrow().as_ref().map(endpoint);
+            let own = self.desired.borrow().as_deref().map(endpoint);
             let Some(own) = own.filter(|_| self.datapath.borrow().is_working()) else { continue };
             let Some(mut prober) = Prober::open(&self.pins, own.ip()) else { continue };
             let echoes = BTreeMap::from_iter(sent.into_iter().map(|(node, vtep)| (node, prober.take_echo(vtep))));

@@ -9,9 +9,9 @@
 mod occupants;
 mod spellings;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use imbl::OrdMap;
 use mesh_model::assignment::AssignedTask;
 use mesh_model::id::TaskId;
 use mesh_model::meta::Version;
@@ -64,7 +64,7 @@ impl Slots {
     }
 
     /// Notes which tasks are wanted. Call it before their runners learn of the same assignments.
-    pub(super) fn follow(&self, tasks: &BTreeMap<TaskId, AssignedTask>) {
+    pub(super) fn follow(&self, tasks: &OrdMap<TaskId, AssignedTask>) {
         self.0.send_modify(|all| all.follow(tasks));
     }
 

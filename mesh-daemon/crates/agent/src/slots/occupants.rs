@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use imbl::OrdMap;
 use mesh_model::assignment::AssignedTask;
 use mesh_model::id::{ServiceId, TaskId};
 use mesh_model::meta::Version;
@@ -82,7 +83,7 @@ impl Occupant {
 
 impl Occupants {
     /// Takes the managers' intent from the assignments.
-    pub(super) fn follow(&mut self, tasks: &BTreeMap<TaskId, AssignedTask>) {
+    pub(super) fn follow(&mut self, tasks: &OrdMap<TaskId, AssignedTask>) {
         let all = || tasks.values().map(|assigned| &assigned.task);
         let use_of = |task: &Task| {
             let places = task.spec.container.places();

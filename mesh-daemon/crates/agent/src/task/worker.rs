@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use imbl::OrdMap;
 use mesh_base::report::chain;
 use mesh_base::supervisor::Supervisor;
 use mesh_model::assignment::AssignedTask;
@@ -47,7 +48,7 @@ impl Worker {
 
     /// Applies the assignments. If they are `complete`, containers without a task are given up. Otherwise only tasks
     /// with a container are adopted, since saved assignments lack what a new task needs.
-    pub(crate) fn follow(&mut self, tasks: &BTreeMap<TaskId, AssignedTask>, complete: bool) {
+    pub(crate) fn follow(&mut self, tasks: &OrdMap<TaskId, AssignedTask>, complete: bool) {
         self.shared.slots.follow(tasks);
         for (id, assigned) in tasks {
             match self.runners.get(id) {
@@ -71,7 +72,7 @@ impl Worker {
             }
         }
         if complete {
-            let strays: Vec<_> = self.found.keys().filter(|id| !tasks.contains_key(id)).copied().collect();
+            let strays: Vec<_> = self.found.keys().filter(|id| !tasks.contains_key(*id)).copied().collect();
             for id in strays {
                 tracing::info!(task = %id, "found a container whose task no longer exists");
                 self.begin(id, TaskCommand::Gone);

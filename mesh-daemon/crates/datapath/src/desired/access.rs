@@ -1,7 +1,5 @@
 //! The names that flows are counted by, the rules between them, and which of them sleep. Only the agent has any.
 
-use std::net::IpAddr;
-
 use mesh_base::access_rule::AccessRule;
 use mesh_common::access::{AUDIT, OUTSIDE};
 use mesh_common::addr::Mac;
@@ -18,8 +16,14 @@ pub struct Access {
     pub publishers: Vec<Publisher>,
     /// The services that may sleep.
     pub sleepers: Vec<Sleeper>,
-    /// The floating addresses of all nodes.
-    pub floating: Vec<IpAddr>,
+}
+
+impl Access {
+    /// The name of each workload and publisher, with its rule.
+    pub(crate) fn owners(&self) -> impl Iterator<Item = (&str, Option<&AccessRule>)> {
+        let workloads = self.workloads.iter().map(|workload| (workload.name.as_str(), workload.rule.as_ref()));
+        workloads.chain(self.publishers.iter().map(|publisher| (publisher.name.as_str(), publisher.rule.as_ref())))
+    }
 }
 
 /// A service or a standalone container, in one network.

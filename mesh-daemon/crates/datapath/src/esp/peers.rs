@@ -30,10 +30,10 @@ impl<'a> Peers<'a> {
         }
         let encrypted = desired.networks.iter().filter(|network| is_encrypted(network.vni));
         let vnis: BTreeMap<_, _> = encrypted.map(|network| (&network.name, network.vni)).collect();
-        let services = desired.services.iter().filter(|service| has_encrypted_ports(service, &desired.node));
+        let services = desired.services().filter(|service| has_encrypted_ports(service, &desired.node));
         let services: BTreeSet<_> = services.map(|service| &service.name).collect();
         let (mut networks, mut hosts) = (BTreeMap::<_, BTreeSet<u32>>::new(), BTreeSet::new());
-        for endpoint in &desired.endpoints {
+        for endpoint in desired.endpoints() {
             if let Some(vni) = vnis.get(&endpoint.network) {
                 networks.entry(&endpoint.node).or_default().insert(*vni);
             }
@@ -42,7 +42,7 @@ impl<'a> Peers<'a> {
             }
         }
         let own = networks.remove(&desired.node.name).unwrap_or_default();
-        for member in &desired.nodes {
+        for member in desired.nodes.iter() {
             let shared = networks.get(&member.name).into_iter().flat_map(|its| its.intersection(&own)).copied();
             // Every node is an ingress node.
             let has_ports = hosts.contains(&desired.node.name) || hosts.contains(&member.name);
@@ -70,7 +70,7 @@ impl<'a> Peers<'a> {
 pub(super) fn is_used(desired: &Desired) -> bool {
     desired.has_encrypted_pairs()
         || desired.networks.iter().any(|network| is_encrypted(network.vni))
-        || desired.services.iter().any(|service| has_encrypted_ports(service, &desired.node))
+        || desired.services().any(|service| has_encrypted_ports(service, &desired.node))
 }
 
 /// Whether the service has published ports whose traffic is encrypted between nodes.

@@ -1,6 +1,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::num::NonZeroU16;
+use std::sync::Arc;
 
 use mesh_common::esp::{FIRST_VNI, MARK};
 
@@ -32,7 +33,7 @@ fn desired(nodes: &[Node]) -> Desired {
         ring.push(Secret::from(number.to_string().repeat(32)));
     }
     desired.node.esp.private_key = Some(PrivateKey([nodes[0].0; 32]));
-    for (member, node) in desired.nodes.iter_mut().zip(&nodes[1..]) {
+    for (member, node) in Arc::make_mut(&mut desired.nodes).iter_mut().zip(&nodes[1..]) {
         member.public_key = PrivateKey([node.0; 32]).public_key();
     }
     desired
@@ -147,8 +148,9 @@ fn peers_share_an_encrypted_network_or_the_way_to_an_encrypted_port() {
         ("waa", true, &[(2, ingress), (3, ingress)]),
     ] {
         let mut state = desired(&nodes);
-        (state.services[0].published, state.services[0].encrypted) = (true, is_encrypted);
-        for (endpoint, task) in state.endpoints.iter_mut().zip(tasks.chars()) {
+        let group = Arc::make_mut(state.groups.get_mut(&0).unwrap());
+        (group.services[0].published, group.services[0].encrypted) = (true, is_encrypted);
+        for (endpoint, task) in group.endpoints.iter_mut().zip(tasks.chars()) {
             endpoint.network = task.to_string().replace('w', "b");
             endpoint.service = (task == 'w').then(|| "web".to_owned());
         }
@@ -204,7 +206,7 @@ fn a_node_that_cannot_encrypt_gets_no_key() {
     // Everyone knows the agreement with a key of small order.
     for public_key in [None, Some(PublicKey([0; 32]))] {
         let mut state = desired(&[Node(1, Some(7), &[10]), Node(2, Some(8), &[])]);
-        state.nodes[0].public_key = public_key;
+        Arc::make_mut(&mut state.nodes)[0].public_key = public_key;
         assert!(Kernel::of(&state).0.is_empty());
     }
 }

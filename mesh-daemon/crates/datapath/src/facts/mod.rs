@@ -175,7 +175,7 @@ impl Facts {
         let numbers: BTreeSet<_> = numbers.chain(&self.routed).collect();
         let interfaces = self.interfaces.iter().map(|(name, interface)| (name.as_str(), interface));
         interfaces.filter(move |(name, interface)| {
-            let is_of_task = || desired.endpoints.iter().any(|endpoint| endpoint.link.as_deref() == Some(*name));
+            let is_of_task = || desired.links().any(|link| link == name);
             let is_uplink = node.uplinks.iter().any(|uplink| uplink == name);
             let is_reached =
                 numbers.contains(&interface.ifindex) || self.is_spare_card(interface.ifindex, &node.uplinks);
@@ -261,7 +261,7 @@ impl Observer {
         if self.changes.take() || self.listed.1 <= now {
             self.hops.clear();
             self.listed.1 = now;
-            let tasks = desired.endpoints.iter().filter_map(|endpoint| endpoint.link.as_deref()).collect();
+            let tasks = desired.links().map(String::as_str).collect();
             self.listed.0 = self.list(&tasks).await?;
             if self.changes.take() {
                 facts = self.listed.0.clone().merge_previous(facts);
@@ -282,6 +282,15 @@ impl Observer {
         self.seen.extend(facts.addresses.keys().map(|ip| (*ip, now)));
         facts.lost_addresses = self.seen.keys().copied().filter(|ip| !facts.addresses.contains_key(ip)).collect();
         Ok(facts)
+    }
+
+    /// Whether the kernel has told of a change since the last [`Self::read`].
+    pub fn has_news(&mut self) -> bool {
+        let now = Instant::now();
+        if self.changes.take() {
+            self.listed.1 = now;
+        }
+        self.listed.1 <= now
     }
 
     /// Waits until the kernel has resolved a next hop that the last [`Self::read`] lacked.
@@ -335,7 +344,7 @@ impl Observer {
         let (mut paths, mut stale) = (BTreeMap::new(), BTreeSet::new());
         let from = source(desired, facts);
         let interfaces: BTreeMap<_, _> = facts.interfaces.values().map(|it| (it.ifindex, it)).collect();
-        for member in &desired.nodes {
+        for member in desired.nodes.iter() {
             let Some(Hop { ifindex, address, mtu }) = self.hop(from, member.vtep).await? else { continue };
             let Some(source) = interfaces.get(&ifindex) else { continue };
             let mtu = mtu.map_or(source.mtu, |mtu| mtu.min(source.mtu));

@@ -51,7 +51,7 @@ impl Datapath {
             wanted.insert((program, interface.ifindex));
             self.attach_one(program, target(name, interface))?;
         }
-        let links = existing(desired.endpoints.iter().filter_map(|endpoint| endpoint.link.as_ref()), facts);
+        let links = existing(desired.links(), facts);
         for (name, interface) in Vec::from_iter(links.filter(|(_, it)| self.tables.links.contains_key(&it.ifindex))) {
             // Each is attached in front, so they go in reverse order.
             for program in [attach::EGRESS, attach::CONTAINER] {

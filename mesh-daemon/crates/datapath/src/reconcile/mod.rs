@@ -5,6 +5,8 @@ mod removal;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::time::Duration;
 
 use aya::Ebpf;
 use mesh_base::malloc;
@@ -13,12 +15,13 @@ use mesh_common::flow::{Flow, SERVICE_ENTRY, WAYS, state};
 use mesh_common::flow_view::LastUse;
 use tokio::sync::watch;
 use tokio::task::JoinError;
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 pub use self::removal::remove;
 use super::attach::{AttachError, AttachOptions, TcMode};
-use super::desired::Desired;
 use super::desired::balancing::Balancing;
+use super::desired::{Desired, LocalNode, Member};
 use super::esp::{Esp, EspError};
 use super::facts::{Facts, Observer};
 use super::gate::{Gate, GateError, HostFirewall, task_device};
@@ -33,13 +36,13 @@ use super::pins::Pins;
 use super::pmtu::PathMtus;
 use super::preflight::{Host, PreflightError};
 use super::program_log::{self, ProgramLog};
-use super::render::render;
+use super::render::Renderer;
 use super::reserved::Reserved;
 use super::reset_guard::ResetGuard;
 use super::sizes::Sizes;
 use super::sleep::{self, Sleepers};
 use super::status::{self, Drains, Status};
-use super::tables::{Extents, Tables, extents, plan};
+use super::tables::{Extents, Patch, Tables};
 use super::unresolved::Unresolved;
 use super::xdp::Hooks;
 use super::{loopback, names, responses};
@@ -112,8 +115,11 @@ pub struct Datapath {
     gate: Gate,
     /// Absent if the kernel refused it.
     reset_guard: Option<ResetGuard>,
-    /// The inputs of the last render, if rendering them again would change nothing.
-    settled: Option<(Desired, Facts)>,
+    /// Knows what each element of `tables` was rendered from.
+    renderer: Renderer,
+    /// None if the next pass must survey the host.
+    survey: Option<Survey>,
+    next_survey_at: Instant,
     waiting: Vec<Unresolved>,
     /// This daemon's attachments, with the interface's MTU at the time: XDP support can change with the MTU.
     attached: BTreeMap<(&'static str, u32), u32>,
@@ -137,6 +143,17 @@ pub struct Datapath {
     status: watch::Sender<Status>,
 }
 
+/// The host as the last pass has found it that has looked, and what that pass has set it up for.
+struct Survey {
+    facts: Facts,
+    node: LocalNode,
+    nodes: Arc<Vec<Member>>,
+    links: Vec<String>,
+}
+
+/// Other programs change interfaces, neighbours, firewalls and sysctls, and the kernel does not tell of all.
+const SURVEY_INTERVAL: Duration = Duration::from_millis(500);
+
 /// Passes between recounts. The programs' own connection counts miss some closes.
 const RECOUNT_PASSES: u32 = 10;
 
@@ -148,6 +165,15 @@ fn is_counted(flow: &Flow, second: u32) -> bool {
     flow.ifindex & SERVICE_ENTRY != 0
         && flow.state & state::COUNTED != 0
         && silence < if flow.state & state::SEEN_REPLY == 0 { HANDSHAKE_SECONDS } else { IDLE_SECONDS }
+}
+
+/// What a pass brings up to date.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    /// The maps and the keys.
+    Maps,
+    /// Also devices, sysctls and attachments.
+    Host,
 }
 
 /// Returns the Unix time in seconds.
@@ -200,10 +226,11 @@ impl Datapath {
         let mut tables = maps.tables()?;
         let (mut reserved, mut verified) = (Reserved::of(&tables), growth::verify(ebpf, &pins));
         let mut ebpf = loop {
-            let (wanted, _) = render(&status::at(&desired, clock()), &facts, sizes.flow_sets, &tables);
+            let (patch, _) =
+                Renderer::default().render(&status::at(&desired, clock()), &facts, sizes.flow_sets, &tables);
             // The first pass enlarges the maps for a state that does not fit.
-            if sizes.hold(&extents(&tables, &wanted)) {
-                write(&mut maps, &mut tables, &wanted)?;
+            if sizes.hold(&patch.extents(&tables)) {
+                write(&mut maps, &mut tables, &patch)?;
             }
             reserved.follow(&tables);
             tokio::select! {
@@ -228,7 +255,9 @@ impl Datapath {
             reserved,
             reset_guard: None,
             tables,
-            settled: None,
+            renderer: Renderer::default(),
+            survey: None,
+            next_survey_at: Instant::now() + SURVEY_INTERVAL,
             waiting: Vec::new(),
             attached: BTreeMap::new(),
             uplinks: desired.node.uplinks.clone(),
@@ -246,7 +275,7 @@ impl Datapath {
         };
         names::pin(&mut datapath.ebpf, &datapath.pins)?;
         loopback::open(&datapath.pins.memory());
-        datapath.apply(&desired, &facts).await?;
+        datapath.apply(&desired, &facts, Scope::Host).await?;
         if datapath.reset_guard.is_none() {
             datapath.reset_guard = guard(&mut datapath.ebpf);
         }
@@ -256,11 +285,33 @@ impl Datapath {
         Ok(datapath)
     }
 
-    /// Reads the host's state again and applies `desired`.
+    /// Applies `desired`. It reads the host's state again unless only services and remote tasks have changed since a recent pass.
     ///
     /// # Errors
     /// The kernel refuses something. What was done until then stays; the next call goes on from it.
     pub async fn reconcile(&mut self, desired: &Desired) -> Result<(), DatapathError> {
+        let holds = |survey: &Survey| {
+            (&survey.node, &survey.nodes) == (&desired.node, &desired.nodes) && survey.links.iter().eq(desired.links())
+        };
+        let is_recent = Instant::now() < self.next_survey_at && !self.observer.has_news();
+        let (survey, scope) = match self.survey.take().filter(|survey| is_recent && holds(survey)) {
+            Some(survey) => (survey, Scope::Maps),
+            None => (self.survey_host(desired).await?, Scope::Host),
+        };
+        let in_force = self.sleepers.in_force(desired);
+        self.apply(&in_force, &survey.facts, scope).await?;
+        self.sleepers.release(desired, &in_force);
+        if scope == Scope::Host {
+            task_device::follow(self.observer.handle(), &survey.facts, self.host_firewall).await?;
+        }
+        // Checked last, so that traffic with another path survives a vanished uplink.
+        check_uplinks(desired, &survey.facts)?;
+        self.survey = Some(survey);
+        Ok(())
+    }
+
+    async fn survey_host(&mut self, desired: &Desired) -> Result<Survey, DatapathError> {
+        self.next_survey_at = Instant::now() + SURVEY_INTERVAL;
         self.log.flush();
         self.gate.follow()?;
         let mut facts = self.observer.read(desired).await?;
@@ -268,47 +319,43 @@ impl Datapath {
             check_uplinks(desired, &facts)?;
             self.uplinks.clone_from(&desired.node.uplinks);
         }
-        self.path_mtus.narrow(maps::take_path_mtus(&mut self.ebpf)?, &mut facts, tokio::time::Instant::now());
-        let in_force = self.sleepers.in_force(desired);
-        self.apply(&in_force, &facts).await?;
-        self.sleepers.release(desired, &in_force);
-        task_device::follow(self.observer.handle(), &facts, self.host_firewall).await?;
-        // Checked last, so that traffic with another path survives a vanished uplink.
-        check_uplinks(desired, &facts)
+        self.path_mtus.narrow(maps::take_path_mtus(&mut self.ebpf)?, &mut facts, Instant::now());
+        let (node, nodes, links) =
+            (desired.node.clone(), Arc::clone(&desired.nodes), desired.links().cloned().collect());
+        Ok(Survey { facts, node, nodes, links })
     }
 
-    /// Waits until packets depend on the next pass: a client calls a sleeping service, or the next hop to a node has become known.
+    /// Waits until the next pass is due without a change of the desired state: the host is to be read again, a client calls a sleeping
+    /// service, or the next hop to a node has become known.
     pub async fn until_pass_is_due(&mut self) {
         tokio::select! {
+            () = tokio::time::sleep_until(self.next_survey_at) => {}
             () = self.sleepers.until_awaited() => {}
-            () = self.observer.until_resolved() => {}
+            () = self.observer.until_resolved() => self.survey = None,
         }
     }
 
     /// Maps before attachments: a program never runs on tables that know nothing of its interface.
-    async fn apply(&mut self, desired: &Desired, facts: &Facts) -> Result<(), DatapathError> {
+    async fn apply(&mut self, desired: &Desired, facts: &Facts, scope: Scope) -> Result<(), DatapathError> {
         let now = (self.clock)();
         // Keys first: the maps send packets to a new peer at once.
         let keys = self.esp.follow(self.observer.handle(), desired, facts).await;
-        let mut waiting = Vec::new();
-        if !self.settled.as_ref().is_some_and(|(before, then)| (before, then) == (desired, facts)) {
-            self.settled = None;
-            waiting = self.write(desired, facts, now).await?;
-            let is_timed = desired.endpoints.iter().any(|endpoint| endpoint.drain_until.is_some());
-            self.settled = (waiting.is_empty() && !is_timed).then(|| (desired.clone(), facts.clone()));
-        }
+        let mut waiting = self.write(desired, facts, now).await?;
         waiting.extend(keys);
         self.report(waiting);
-        self.gro_device.follow(self.observer.handle(), facts, &desired.node).await;
-        self.reserved.reconcile(&self.tables);
-        self.attach(desired, facts).await?;
+        if scope == Scope::Host {
+            self.gro_device.follow(self.observer.handle(), facts, &desired.node).await;
+            self.reserved.reconcile(&self.tables);
+            self.attach(desired, facts).await?;
+        }
         self.publish_status(desired, facts, now)
     }
 
-    /// Writes the maps; returns what is still unresolved.
+    /// Writes the maps; returns what is still unresolved. After a failure the maps lack a part of the patch, so all is rendered anew.
     async fn write(&mut self, desired: &Desired, facts: &Facts, now: u64) -> Result<Vec<Unresolved>, DatapathError> {
-        let (wanted, waiting) = render(&status::at(desired, now), facts, self.sizes.flow_sets, &self.tables);
-        let needed = extents(&self.tables, &wanted);
+        let mut renderer = std::mem::take(&mut self.renderer);
+        let (patch, waiting) = renderer.render(&status::at(desired, now), facts, self.sizes.flow_sets, &self.tables);
+        let needed = patch.extents(&self.tables);
         if !self.sizes.hold(&needed) {
             self.grow(&needed, desired, facts).await?;
         }
@@ -317,8 +364,9 @@ impl Datapath {
         {
             warn!(error = chain(&error), "failed to guard the connections of a lost address");
         }
-        write(&mut self.maps, &mut self.tables, &wanted)?;
-        self.reserved.follow(&self.tables);
+        write(&mut self.maps, &mut self.tables, &patch)?;
+        self.reserved.follow_patch(&patch, &self.tables);
+        self.renderer = renderer;
         Ok(waiting)
     }
 
@@ -337,7 +385,7 @@ impl Datapath {
 
     /// Publishes the applied version and the progress of drains.
     fn publish_status(&mut self, desired: &Desired, facts: &Facts, now: u64) -> Result<(), DatapathError> {
-        let counts = desired.services.iter().any(|service| service.balancing == Balancing::LeastConnections);
+        let counts = desired.services().any(|service| service.balancing == Balancing::LeastConnections);
         let recount = counts && self.recount_in == 0;
         self.recount_in = if recount { RECOUNT_PASSES } else { self.recount_in.saturating_sub(1) };
         let mut flows = Vec::new();
@@ -374,6 +422,9 @@ impl Datapath {
     }
 
     fn report(&mut self, waiting: Vec<Unresolved>) {
+        if waiting == self.waiting {
+            return;
+        }
         for news in waiting.iter().filter(|item| !self.waiting.contains(item)) {
             match news {
                 Unresolved::Routes { .. } => warn!("{news}; tasks use less specific routes instead"),
@@ -432,7 +483,7 @@ fn prepare(pins: &Pins, conntrack_max: Option<u32>, desired: &Desired, facts: &F
     let wanted = Sizes::of_host(conntrack_max);
     if !pins.root().exists() {
         let (none, sets) = (Tables::default(), wanted.flow_sets);
-        return Ok(wanted.grown_for(&extents(&none, &render(desired, facts, sets, &none).0)));
+        return Ok(wanted.grown_for(&Renderer::default().render(desired, facts, sets, &none).0.extents(&none)));
     }
     pins.rename_former_maps();
     legacy::share_flows(pins);
@@ -451,13 +502,14 @@ fn guard(ebpf: &mut Ebpf) -> Option<ResetGuard> {
     ResetGuard::attach(ebpf).map_err(failed).ok()
 }
 
-/// Makes the maps, which hold `current`, hold `tables`.
-fn write(maps: &mut Maps, current: &mut Tables, tables: &Tables) -> Result<(), MapsError> {
-    let changes = plan(current, tables);
+/// Applies a patch to the maps, and to `tables`, which is what they hold.
+fn write(maps: &mut Maps, tables: &mut Tables, patch: &Patch) -> Result<(), MapsError> {
+    let changes = patch.plan(tables);
     if !changes.is_empty() {
-        info!(changes = changes.len(), endpoints = tables.endpoints.len(), "updating maps");
+        let endpoints = tables.endpoints.len() - patch.from.endpoints.len() + patch.to.endpoints.len();
+        info!(changes = changes.len(), endpoints, "updating maps");
     }
-    maps.write(changes, current)
+    maps.write(changes, tables)
 }
 
 /// Every uplink must exist before anything is touched.

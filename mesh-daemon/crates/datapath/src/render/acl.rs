@@ -10,8 +10,9 @@ use mesh_common::service::{AclKey, egress_rule, service_flag};
 
 use super::super::facts::Facts;
 use super::super::tables::Tables;
+use super::surroundings::Surroundings;
 use crate::desired::port::Port;
-use crate::desired::{Bind, LocalNode, Subnet};
+use crate::desired::{Bind, EgressRules, LocalNode, Subnet};
 use crate::subnet::{ToPrefix, addr};
 
 /// An ACL: the verdict for each prefix.
@@ -32,30 +33,40 @@ pub(super) fn render_firewall(node: &LocalNode, tables: &mut Tables) {
     tables.acl.extend(list.map(|(prefix, may)| (AclKey::new(FIREWALL.into(), prefix), may)));
 }
 
-/// Renders the rules for egress: one ACL for all tasks, and one for each link that has rules of its own.
-pub(super) fn render_egress(node: &LocalNode, facts: &Facts, acls: &mut AclIds, tables: &mut Tables) {
-    for rules in node.egress.iter().filter(|rules| !rules.is_empty()) {
-        let mut list = List::from([(Prefix::new(Addr::v4([0; 4]), 0), 0)]);
-        for (subnets, bans) in [(&rules.admit, false), (&rules.ban, true)] {
-            let prefixes = subnets.iter().map(|subnet| subnet.to_prefix());
-            list.extend(prefixes.map(|prefix| (prefix, egress_rule(&prefix, rules.links.is_some(), bans))));
-        }
-        let Some(links) = &rules.links else {
-            tables.acl.extend(list.into_iter().map(|(prefix, rule)| (AclKey::new(AclKey::EGRESS, prefix), rule)));
-            continue;
-        };
-        let number = acls.insert(list, tables);
-        for interface in links.iter().filter_map(|link| facts.interfaces.get(link)) {
-            tables.links.entry(interface.ifindex).and_modify(|link| link.egress_acl = number);
-        }
+/// Renders the rules for the egress of all tasks.
+pub(super) fn render_egress(node: &LocalNode, tables: &mut Tables) {
+    let lists = node.egress.iter().filter(|rules| rules.links.is_none() && !rules.is_empty()).flat_map(egress_list);
+    tables.acl.extend(lists.map(|(prefix, rule)| (AclKey::new(AclKey::EGRESS, prefix), rule)));
+}
+
+/// Renders the rules that a task's link has of its own.
+pub(super) fn render_link_egress(link: &String, around: &Surroundings, acls: &mut AclIds<'_>, tables: &mut Tables) {
+    if let Some((rules, interface)) = around.egress_rules(link).zip(around.facts.interfaces.get(link)) {
+        let number = acls.insert(egress_list(rules), tables);
+        tables.links.entry(interface.ifindex).and_modify(|link| link.egress_acl = number);
     }
 }
 
+fn egress_list(rules: &EgressRules) -> List {
+    let mut list = List::from([(Prefix::new(Addr::v4([0; 4]), 0), 0)]);
+    for (subnets, bans) in [(&rules.admit, false), (&rules.ban, true)] {
+        let prefixes = subnets.iter().map(|subnet| subnet.to_prefix());
+        list.extend(prefixes.map(|prefix| (prefix, egress_rule(&prefix, rules.links.is_some(), bans))));
+    }
+    list
+}
+
 /// Renders the link-layer addresses that clients may send to: those of uplinks, of interfaces with an address, and of their members.
-pub(super) fn render_own_macs(node: &LocalNode, facts: &Facts, uplink_mac: Mac, tables: &mut Tables) {
+pub(super) fn render_own_macs(
+    node: &LocalNode,
+    facts: &Facts,
+    links: &BTreeSet<u32>,
+    uplink_mac: Mac,
+    tables: &mut Tables,
+) {
     let uplinks = node.uplinks.iter().filter_map(|name| facts.interfaces.get(name)).map(|it| it.ifindex);
     let addressed = facts.holders.iter().map(|(_, ifindex)| ifindex).chain(facts.addresses.values());
-    let used: BTreeSet<_> = uplinks.chain(addressed.copied()).filter(|it| !tables.links.contains_key(it)).collect();
+    let used: BTreeSet<_> = uplinks.chain(addressed.copied()).filter(|it| !links.contains(it)).collect();
     // A bond may receive at the address of any member. The ports of a bridge come and go with containers.
     let bonds = used.difference(&facts.bridges).filter_map(|master| facts.members.get(master));
     let members = bonds.flatten().filter_map(|name| facts.interfaces.get(name));
@@ -83,14 +94,19 @@ pub(super) fn strong_host(port: &Port, orig_dst: Addr, facts: &Facts, tables: &m
 }
 
 /// Allocates ACL numbers.
-pub(super) struct AclIds {
+pub(super) struct AclIds<'a> {
+    before: &'a Tables,
+    /// Most passes need no ACL, so these are read at the first call.
+    known: Option<KnownAcls>,
+}
+
+struct KnownAcls {
     numbers: BTreeMap<List, u16>,
     taken: BTreeSet<u16>,
 }
 
-impl AclIds {
-    /// Starts from the applied tables.
-    pub(super) fn of(before: &Tables) -> Self {
+impl KnownAcls {
+    fn of(before: &Tables) -> Self {
         let mut acls: BTreeMap<u16, List> = BTreeMap::new();
         for (key, may) in &before.acl {
             let Ok(number) = u16::try_from(key.acl_addr.list) else { continue };
@@ -99,6 +115,13 @@ impl AclIds {
         acls.remove(&FIREWALL);
         let taken = acls.keys().copied().collect();
         Self { numbers: acls.into_iter().map(|(number, list)| (list, number)).collect(), taken }
+    }
+}
+
+impl<'a> AclIds<'a> {
+    /// Starts from the applied tables.
+    pub(super) fn of(before: &'a Tables) -> Self {
+        Self { before, known: None }
     }
 
     /// Renders a port's ACL and returns its number; 0 if all clients are allowed.
@@ -115,10 +138,11 @@ impl AclIds {
     }
 
     fn insert(&mut self, list: List, tables: &mut Tables) -> u16 {
-        let free = (1..u16::MAX).find(|number| !self.taken.contains(number));
+        let KnownAcls { numbers, taken } = self.known.get_or_insert_with(|| KnownAcls::of(self.before));
         // Fails closed when numbers run out: that ACL is empty. The limit of `ACL` prevents this case.
-        let number = *self.numbers.entry(list.clone()).or_insert(free.unwrap_or(u16::MAX));
-        self.taken.insert(number);
+        let free = || (1..u16::MAX).find(|number| !taken.contains(number)).unwrap_or(u16::MAX);
+        let number = *numbers.entry(list.clone()).or_insert_with(free);
+        taken.insert(number);
         tables.acl.extend(list.into_iter().map(|(prefix, may)| (AclKey::new(number.into(), prefix), may)));
         number
     }

@@ -8,12 +8,12 @@ use super::super::tables::Tables;
 use super::acl::{AclIds, strong_host};
 use super::backends::{SlotAllocator, backend, has_family};
 use crate::desired;
-use crate::desired::{Desired, Port};
+use crate::desired::{LocalNode, Port};
 use crate::subnet::addr;
 
 /// Ports of this node that lead to one task alone.
 pub(super) struct HostPorts<'a> {
-    pub(super) desired: &'a Desired,
+    pub(super) node: &'a LocalNode,
     pub(super) facts: &'a Facts,
     pub(super) endpoint: &'a desired::Endpoint,
     /// The task's endpoint.
@@ -27,8 +27,8 @@ impl HostPorts<'_> {
     pub(super) fn render(
         &self,
         before: &Tables,
-        allocator: &mut SlotAllocator,
-        acls: &mut AclIds,
+        allocator: &mut SlotAllocator<'_>,
+        acls: &mut AclIds<'_>,
         tables: &mut Tables,
     ) -> Option<()> {
         // A task whose interface is not there yet is no endpoint: its ports have no backend.
@@ -63,7 +63,7 @@ impl HostPorts<'_> {
 
     fn keys(&self, v4: bool) -> Vec<(ServiceKey, &Port)> {
         let keys = self.endpoint.ports.iter().flat_map(|port| {
-            let addresses = port.addresses(&self.desired.node, self.facts).filter(move |ip| ip.is_ipv4() == v4);
+            let addresses = port.addresses(self.node, self.facts).filter(move |ip| ip.is_ipv4() == v4);
             addresses.map(move |ip| {
                 (ServiceKey::published(addr(ip), port.protocol.number(), port.published.to_be_bytes()), port)
             })

@@ -1,9 +1,25 @@
-//! The addresses at which a published port answers.
+//! The addresses at which a published port answers, and the bitmap of ports.
 
 use std::net::IpAddr;
 
 use crate::desired::{Bind, LocalNode, Port};
 use crate::facts::Facts;
+use crate::tables::Tables;
+
+/// Adds to the ports for which the programs of `lo` look at a packet.
+pub(super) fn mark_ports(ports: impl Iterator<Item = u16>, tables: &mut Tables) {
+    let mut words: Vec<(u32, u64)> = Vec::new();
+    for port in ports.map(u32::from) {
+        let (index, bit) = (port / u64::BITS, 1 << (port % u64::BITS));
+        match words.last_mut() {
+            Some((last, word)) if *last == index => *word |= bit,
+            _ => words.push((index, bit)),
+        }
+    }
+    for (index, word) in words {
+        *tables.ports.entry(index).or_default() |= word;
+    }
+}
 
 impl Port {
     /// The addresses of a node at which it answers.

@@ -12,18 +12,20 @@ use super::super::facts::Facts;
 use super::super::routes::{EgressRoute, Scope};
 use super::super::subnet::Subnet;
 use super::super::tables::Tables;
-use crate::desired::{Desired, Network};
+use super::surroundings::Surroundings;
+use crate::desired::{Desired, Group, Network};
 use crate::subnet::{ToPrefix, addr};
 use crate::unresolved::Unresolved;
 
 /// Fills in `LOCAL_ADDRS`, `ROUTES`, `SCOPED_ROUTES` and `GATEWAYS`.
 pub(super) fn render(
     desired: &Desired,
-    facts: &Facts,
+    around: &Surroundings,
     before: &Tables,
     tables: &mut Tables,
     waiting: &mut Vec<Unresolved>,
 ) {
+    let facts = &around.facts;
     let uplinks = desired.node.uplinks.iter().filter_map(|name| facts.interfaces.get(name));
     let mtus: BTreeMap<_, _> =
         uplinks.chain(facts.devices(desired).map(|(_, device)| device)).map(|it| (it.ifindex, it.mtu)).collect();
@@ -53,7 +55,7 @@ pub(super) fn render(
         tables.scoped_routes.entry(AclKey::new(list, all_v4)).or_insert(Route::ZERO);
         tables.scoped_routes.insert(AclKey::new(list, to.to_prefix()), route(way));
     }
-    let overlay = overlay(desired);
+    let overlay = overlay(desired, around);
     left_out += keep_shortest(&mut tables.routes, limits::ROUTES as usize);
     left_out +=
         keep_shortest(&mut tables.scoped_routes, (limits::SCOPED_ROUTES as usize).saturating_sub(overlay.len()));
@@ -93,20 +95,27 @@ fn locals(facts: &Facts) -> BTreeMap<Addr, u32> {
 }
 
 /// The addresses of each network: its subnets, and what is named outside of those.
-fn overlay(desired: &Desired) -> BTreeSet<AclKey> {
-    let networks: BTreeMap<&str, &Network> =
-        desired.networks.iter().map(|network| (network.name.as_str(), network)).collect();
-    let subnets =
-        desired.networks.iter().flat_map(|network| network.subnets.iter().map(move |subnet| (network, *subnet)));
-    let gateways =
-        desired.networks.iter().flat_map(|network| network.gateways.iter().map(|ip| (network.name.as_str(), ip)));
-    let vips = desired.services.iter().flat_map(|service| service.vips.iter().map(|ip| (service.network.as_str(), ip)));
-    let tasks = desired.endpoints.iter().flat_map(|task| task.addresses.iter().map(|ip| (task.network.as_str(), ip)));
-    let alone = |(network, ip): (&str, &IpAddr)| {
-        let network =
-            networks.get(network).filter(|network| !network.subnets.iter().any(|subnet| subnet.contains(*ip)))?;
-        Some((*network, Subnet::host(*ip)))
-    };
-    let all = subnets.chain(gateways.chain(vips).chain(tasks).filter_map(alone));
-    all.map(|(network, subnet)| AclKey::new(scope::network(network.vni), subnet.to_prefix())).collect()
+fn overlay(desired: &Desired, around: &Surroundings) -> BTreeSet<AclKey> {
+    let mut keys = BTreeSet::from_iter(desired.groups.values().flat_map(|group| lone_addresses(group, around)));
+    for network in desired.networks.iter() {
+        keys.extend(network.subnets.iter().map(|subnet| overlay_key(network, *subnet)));
+        keys.extend(network.gateways.iter().filter_map(|ip| lone_address(network, *ip)));
+    }
+    keys
+}
+
+/// The addresses of a group that lie in no subnet of their network.
+pub(super) fn lone_addresses(group: &Group, around: &Surroundings) -> impl Iterator<Item = AclKey> {
+    let vips = group.services.iter().map(|service| (&service.network, &service.vips));
+    let all = vips.chain(group.endpoints.iter().map(|task| (&task.network, &task.addresses)));
+    let all = all.filter_map(|(network, addresses)| Some((around.network(network)?, addresses)));
+    all.flat_map(|(network, addresses)| addresses.iter().filter_map(|ip| lone_address(network, *ip)))
+}
+
+fn lone_address(network: &Network, ip: IpAddr) -> Option<AclKey> {
+    (!network.subnets.iter().any(|subnet| subnet.contains(ip))).then(|| overlay_key(network, Subnet::host(ip)))
+}
+
+fn overlay_key(network: &Network, subnet: Subnet) -> AclKey {
+    AclKey::new(scope::network(network.vni), subnet.to_prefix())
 }

@@ -16,85 +16,89 @@ use super::super::facts::Facts;
 use super::super::maglev;
 use super::super::tables::Tables;
 use super::acl::{AclIds, strong_host};
-use super::backends::{SlotAllocator, backend, has_family};
+use super::backends::{BackendNumbers, SlotAllocator, backend, has_family};
 use super::host_ports::HostPorts;
+use super::merge::ElementKey;
 use super::stats::StatsIds;
+use super::surroundings::Surroundings;
 use crate::desired;
 use crate::desired::access::identity;
 use crate::desired::balancing::Balancing;
-use crate::desired::{Desired, Port, ReturnPath};
+use crate::desired::{Group, LocalNode, Port, ReturnPath};
 use crate::subnet::addr;
 use crate::unresolved::Unresolved;
 
-/// A number for each endpoint that is a task of a service: the one it has, or one that none has.
-pub(super) fn number_backends(desired: &Desired, before: &Tables) -> BTreeMap<EndpointKey, u32> {
-    let vnis: BTreeMap<_, _> = desired.networks.iter().map(|network| (network.name.as_str(), network.vni)).collect();
-    let taken: BTreeSet<u32> = before.backends.keys().copied().collect();
-    // Continues the last search. Service entries in the flow table refer to these numbers, so they are reused as late
-    // as possible.
-    let from = first_candidate(before);
-    let mut free = (from..limits::BACKENDS).chain(1..from).filter(|number| !taken.contains(number));
-    let mut numbers = BTreeMap::new();
-    let is_dialled = |endpoint: &&desired::Endpoint| endpoint.service.is_some() || !endpoint.ports.is_empty();
-    for endpoint in desired.endpoints.iter().filter(is_dialled) {
-        let Some(vni) = vnis.get(endpoint.network.as_str()) else { continue };
-        let key = EndpointKey::new(*vni, endpoint.mac);
-        let known = before.endpoints.get(&key).map(|value| value.backend).filter(|number| *number != 0);
-        if let Some(number) = known.or_else(|| free.next()) {
-            numbers.insert(key, number);
+/// What the groups of one pass share. Nothing that the applied tables have is given away.
+pub(super) struct Allocators<'a> {
+    pub(super) before: &'a Tables,
+    pub(super) backends: BackendNumbers<'a>,
+    pub(super) slots: SlotAllocator<'a>,
+    pub(super) acls: AclIds<'a>,
+    stats: StatsIds<'a>,
+    /// The elements that `TARGET_PORTS` can still take.
+    target_ports: usize,
+}
+
+impl<'a> Allocators<'a> {
+    /// For a pass that renders all groups.
+    pub(super) fn for_all(before: &'a Tables) -> Self {
+        Self::new(before, before.labels.keys().copied(), 0)
+    }
+
+    /// For a pass that renders the groups which have had these elements.
+    pub(super) fn for_some(before: &'a Tables, withdrawn: &[&ElementKey]) -> Self {
+        let labels =
+            withdrawn.iter().filter_map(|key| if let ElementKey::Labels(number) = key { Some(*number) } else { None });
+        let targets = withdrawn.iter().filter(|key| matches!(key, ElementKey::TargetPorts(_))).count();
+        Self::new(before, labels, before.target_ports.len().saturating_sub(targets))
+    }
+
+    fn new(before: &'a Tables, labels: impl Iterator<Item = u32>, kept_targets: usize) -> Self {
+        Self {
+            before,
+            backends: BackendNumbers::of(before),
+            slots: SlotAllocator::of(before),
+            acls: AclIds::of(before),
+            stats: StatsIds::of(before, labels),
+            target_ports: (limits::TARGET_PORTS as usize).saturating_sub(kept_targets),
         }
     }
-    numbers
-}
-
-fn first_candidate(before: &Tables) -> u32 {
-    before.config.get(&0).map_or(0, |config| config.next_backend).clamp(1, limits::BACKENDS - 1)
-}
-
-/// Where the search after this one begins: behind the last number that was given.
-pub(super) fn next_backend(before: &Tables, after: &Tables) -> u32 {
-    let from = first_candidate(before);
-    let mut given = after.backends.keys().filter(|number| !before.backends.contains_key(number));
-    // Counted from where the search began, around the end.
-    let last = given.by_ref().max_by_key(|number| number.wrapping_sub(from) % limits::BACKENDS);
-    last.map_or(from, |number| if number + 1 < limits::BACKENDS { number + 1 } else { 1 })
 }
 
 /// Fills in backends, slots, services, and what tasks and other nodes must know to reach them.
 /// Endpoints are there already.
 pub(super) fn render(
-    desired: &Desired,
-    facts: &Facts,
-    before: &Tables,
+    group: &Group,
+    around: &Surroundings,
     owners: &BTreeMap<&str, PortOwner>,
-    acls: &mut AclIds,
+    allocators: &mut Allocators<'_>,
     tables: &mut Tables,
     waiting: &mut Vec<Unresolved>,
 ) {
-    let vnis: BTreeMap<_, _> = desired.networks.iter().map(|network| (network.name.as_str(), network.vni)).collect();
-    let mut allocator = SlotAllocator::of(before);
-    let mut stats_ids = StatsIds::of(before);
+    let (before, node, facts) = (allocators.before, &around.node, &around.facts);
     let mut counted = BTreeMap::new();
-    let tasks = tasks_by_service(desired);
+    let tasks = tasks_by_service(group);
     let holding: BTreeSet<_> =
-        desired.access.sleepers.iter().filter(|it| it.holds).map(|it| identity(&it.name)).collect();
-    for service in &desired.services {
-        let Some(vni) = vnis.get(service.network.as_str()).copied() else { continue };
+        group.access.sleepers.iter().filter(|it| it.holds).map(|it| identity(&it.name)).collect();
+    for service in &group.services {
+        let Some(vni) = around.vni(&service.network) else { continue };
         let mut members = members(tasks.get(service.name.as_str()).map_or(&[], Vec::as_slice), vni, tables);
-        let stats_id = stats_ids.number(&service.name, vni, Mac::ZERO, tables);
+        let stats_id = allocators.stats.number(&service.name, vni, Mac::ZERO, tables);
         counted.insert(service.name.as_str(), stats_id);
-        mark_local(&mut members, service, vni, &mut stats_ids, tables);
-        insert_backends(&members, vni, desired.node.ingress_vni.filter(|_| service.is_published()), tables);
+        mark_local(&mut members, service, vni, &mut allocators.stats, tables);
+        insert_backends(&members, vni, node.ingress_vni.filter(|_| service.is_published()), tables);
         for v4 in [true, false] {
-            let keys = keys(desired, facts, service, vni, v4);
+            let keys = keys(node, facts, service, vni, v4);
             if keys.is_empty() {
                 continue;
             }
             let tasks = tasks.get(service.name.as_str()).map_or(&[][..], Vec::as_slice);
             let size = service.table_size(tasks.iter().filter(|task| has_family(task, v4)).count());
             let table = Table { service, members: &members, v4, size };
-            let old = keys.iter().find_map(|(key, _)| before.services.get(key)).copied().unwrap_or(Service::ZERO);
-            let found = table.render(old, before, &mut allocator, tables);
+            // A port may have been that of another service, which keeps its slots.
+            let mut former = keys.iter().filter_map(|(key, _)| before.services.get(key));
+            let old = former.find(|old| old.stats_id == stats_id).copied().unwrap_or(Service::ZERO);
+            let found = table.render(old, before, &mut allocators.slots, tables);
             if found.is_none() {
                 waiting.push(Unresolved::Slots { service: service.name.clone() });
             }
@@ -110,11 +114,13 @@ pub(super) fn render(
                     // The other policies keep entries that the programs would not find once the address is no longer stale.
                     Frontend::Stale => Service { flags: flags(service) & service_flag::ADAPTIVE, ..value },
                     Frontend::Port(port) => {
-                        let flags = value.flags | port_flags(service, desired) | former_targets(port, tables);
+                        let flags = value.flags
+                            | port_flags(service, node)
+                            | former_targets(port, &mut allocators.target_ports, tables);
                         let flags = flags | if key.vni == 0 { ingress_flags(port, key.addr, facts, tables) } else { 0 };
                         Service {
                             target_port: port.target.to_be_bytes(),
-                            acl: acls.number(port, tables),
+                            acl: allocators.acls.number(port, tables),
                             flags,
                             ..value
                         }
@@ -127,16 +133,15 @@ pub(super) fn render(
             tables.neighbours.insert(NeighbourKey::new(vni, addr(*vip)), Neighbour { mac: Mac::ROUTER, pad: [0; 2] });
         }
     }
-    restrict_backends(desired, &tasks, &counted, tables);
+    restrict_backends(group, node, &tasks, &counted, tables);
     // After the services, which keep their slot ranges.
-    for endpoint in desired.endpoints.iter().filter(|endpoint| !endpoint.ports.is_empty()) {
-        let Some(vni) = vnis.get(endpoint.network.as_str()) else { continue };
-        let key = EndpointKey::new(*vni, endpoint.mac);
+    for endpoint in group.endpoints.iter().filter(|endpoint| !endpoint.ports.is_empty()) {
+        let Some(key) = around.vni(&endpoint.network).map(|vni| EndpointKey::new(vni, endpoint.mac)) else { continue };
         let stats_id = endpoint.service.as_deref().and_then(|service| counted.get(service)).copied().unwrap_or(0);
-        let ports = HostPorts { desired, facts, endpoint, key, stats_id };
-        if ports.render(before, &mut allocator, acls, tables).is_none() {
-            let service = format!("of the task at {}", desired::mac::format(endpoint.mac));
-            waiting.push(Unresolved::Slots { service });
+        let ports = HostPorts { node, facts, endpoint, key, stats_id };
+        if ports.render(before, &mut allocators.slots, &mut allocators.acls, tables).is_none() {
+            waiting
+                .push(Unresolved::Slots { service: format!("of the task at {}", desired::mac::format(endpoint.mac)) });
         }
     }
 }
@@ -146,7 +151,7 @@ fn mark_local(
     members: &mut [ServiceTask],
     service: &desired::Service,
     vni: u32,
-    stats_ids: &mut StatsIds,
+    stats_ids: &mut StatsIds<'_>,
     tables: &mut Tables,
 ) {
     for ServiceTask { backend, .. } in members.iter_mut().filter(|member| member.backend.ifindex != 0) {
@@ -158,9 +163,9 @@ fn mark_local(
     }
 }
 
-fn tasks_by_service(desired: &Desired) -> BTreeMap<&str, Vec<&desired::Endpoint>> {
+fn tasks_by_service(group: &Group) -> BTreeMap<&str, Vec<&desired::Endpoint>> {
     let mut tasks: BTreeMap<&str, Vec<_>> = BTreeMap::new();
-    for endpoint in &desired.endpoints {
+    for endpoint in &group.endpoints {
         if let Some(service) = &endpoint.service {
             tasks.entry(service).or_default().push(endpoint);
         }
@@ -171,13 +176,14 @@ fn tasks_by_service(desired: &Desired) -> BTreeMap<&str, Vec<&desired::Endpoint>
 /// Names in each local backend the service whose published ports it serves. A forged tunnel could otherwise lead the port of one
 /// service to a task of another.
 fn restrict_backends(
-    desired: &Desired,
+    group: &Group,
+    node: &LocalNode,
     tasks: &BTreeMap<&str, Vec<&desired::Endpoint>>,
     stats_ids: &BTreeMap<&str, u16>,
     tables: &mut Tables,
 ) {
-    let Some(ingress) = desired.node.ingress_vni else { return };
-    for service in desired.services.iter().filter(|service| service.is_published()) {
+    let Some(ingress) = node.ingress_vni else { return };
+    for service in group.services.iter().filter(|service| service.is_published()) {
         let publisher = if service.ports.is_empty() { service.ports_of.as_ref() } else { Some(&service.name) };
         let Some(stats_id) = publisher.and_then(|name| stats_ids.get(name.as_str())) else { continue };
         for task in tasks.get(service.name.as_str()).into_iter().flatten().filter(|task| task.link.is_some()) {
@@ -202,11 +208,10 @@ fn insert_backends(members: &[ServiceTask], vni: u32, ingress: Option<u32>, tabl
 }
 
 /// Writes the port's former targets, and returns the flag that makes the programs look for them.
-fn former_targets(port: &Port, tables: &mut Tables) -> u16 {
-    let room = (limits::TARGET_PORTS as usize).saturating_sub(tables.target_ports.len());
-    for (mac, target) in port.former_targets.iter().take(room) {
+fn former_targets(port: &Port, room: &mut usize, tables: &mut Tables) -> u16 {
+    for (mac, target) in port.former_targets.iter().take(*room) {
         let key = TargetKey::new(*mac, port.protocol.number(), port.published.to_be_bytes());
-        tables.target_ports.insert(key, target.to_be());
+        *room -= usize::from(tables.target_ports.insert(key, target.to_be()).is_none());
     }
     if port.former_targets.is_empty() { 0 } else { service_flag::FORMER_TARGET }
 }
@@ -217,13 +222,9 @@ fn ingress_flags(port: &Port, at: Addr, facts: &Facts, tables: &mut Tables) -> u
 }
 
 /// A direct reply would cross the underlay in clear, so encryption rules it out.
-fn port_flags(service: &desired::Service, desired: &Desired) -> u16 {
+fn port_flags(service: &desired::Service, node: &LocalNode) -> u16 {
     let plain = flags(service);
-    if has_encrypted_ports(service, &desired.node) {
-        plain & !service_flag::DSR | service_flag::ENCRYPTED
-    } else {
-        plain
-    }
+    if has_encrypted_ports(service, node) { plain & !service_flag::DSR | service_flag::ENCRYPTED } else { plain }
 }
 
 fn flags(service: &desired::Service) -> u16 {
@@ -267,7 +268,7 @@ enum Frontend<'a> {
 
 /// The service's frontends in one family.
 fn keys<'a>(
-    desired: &Desired,
+    node: &LocalNode,
     facts: &Facts,
     service: &'a desired::Service,
     vni: u32,
@@ -281,10 +282,10 @@ fn keys<'a>(
     let like = if v4 { Addr::v4([0; 4]) } else { Addr::ZERO };
     for port in &service.ports {
         let (proto, published) = (port.protocol.number(), port.published.to_be_bytes());
-        for ip in port.addresses(&desired.node, facts).filter(|ip| ip.is_ipv4() == v4) {
+        for ip in port.addresses(node, facts).filter(|ip| ip.is_ipv4() == v4) {
             keys.push((ServiceKey::published(addr(ip), proto, published), Frontend::Port(port)));
         }
-        if let Some(ingress) = desired.node.ingress_vni {
+        if let Some(ingress) = node.ingress_vni {
             keys.push((ServiceKey::forwarded(ingress, &like, proto, published), Frontend::Port(port)));
         }
     }
@@ -305,7 +306,7 @@ impl Table<'_> {
         &self,
         old: Service,
         before: &Tables,
-        allocator: &mut SlotAllocator,
+        allocator: &mut SlotAllocator<'_>,
         tables: &mut Tables,
     ) -> Option<Service> {
         let members: Vec<_> = self.members.iter().filter(|member| member.has_family(self.v4)).collect();
@@ -333,7 +334,7 @@ impl Table<'_> {
         fit: &[&ServiceTask],
         all: &[&ServiceTask],
         old: PreviousSlots<'_>,
-        allocator: &mut SlotAllocator,
+        allocator: &mut SlotAllocator<'_>,
         tables: &mut Tables,
     ) -> Option<SlotRange> {
         let candidates = |draining: bool| -> Vec<_> {

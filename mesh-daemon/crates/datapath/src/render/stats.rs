@@ -1,6 +1,6 @@
 //! Allocates indices into `STATS`. A service or task keeps its index, and none in use is reassigned in the same pass.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use mesh_common::addr::Mac;
 use mesh_common::limits;
@@ -9,20 +9,18 @@ use mesh_common::stats::{Name, StatsLabel};
 use super::super::tables::Tables;
 
 /// The allocated indices.
-pub(super) struct StatsIds {
+pub(super) struct StatsIds<'a> {
+    before: &'a Tables,
     known: BTreeMap<StatsLabel, u32>,
-    taken: BTreeSet<u32>,
     /// No number below it is free.
     next: u32,
 }
 
-impl StatsIds {
-    pub(super) fn of(before: &Tables) -> Self {
-        Self {
-            known: before.labels.iter().map(|(number, label)| (*label, *number)).collect(),
-            taken: before.labels.keys().copied().collect(),
-            next: 1,
-        }
+impl<'a> StatsIds<'a> {
+    /// `kept` has the numbers of what may be rendered again.
+    pub(super) fn of(before: &'a Tables, kept: impl Iterator<Item = u32>) -> Self {
+        let known = kept.filter_map(|number| Some((*before.labels.get(&number)?, number))).collect();
+        Self { before, known, next: 1 }
     }
 
     /// The number of a service, or of one of its tasks; 0, which the rest share, when there are no more.
@@ -35,7 +33,7 @@ impl StatsIds {
     }
 
     fn free(&mut self) -> Option<u32> {
-        while self.taken.contains(&self.next) {
+        while self.before.labels.contains_key(&self.next) {
             self.next += 1;
         }
         let number = Some(self.next).filter(|number| *number < limits::STATS)?;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
+use std::sync::Arc;
 
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::endpoint::{EndpointKey, NeighbourKey};
@@ -11,7 +12,7 @@ use mesh_common::service::{ServiceKey, Slot};
 use proptest::prelude::*;
 
 use super::render;
-use crate::desired::Member;
+use crate::desired::{Group, Member};
 use crate::facts::{Facts, Interface, Path as EgressRoute};
 use crate::subnet::addr;
 use crate::tables::{Tables, plan};
@@ -67,6 +68,10 @@ fn facts() -> Facts {
     }
 }
 
+fn group(desired: &mut Desired) -> &mut Group {
+    Arc::make_mut(desired.groups.get_mut(&0).unwrap())
+}
+
 fn rendered(desired: &Desired, before: &Tables) -> Tables {
     render(desired, &facts(), FLOW_SETS, before).0
 }
@@ -81,16 +86,16 @@ fn slots(tables: &Tables) -> &[Slot] {
 fn what_names_something_that_is_not_there_costs_only_itself() {
     let whole = desired(&[1, 2], &[]);
     let mut wrong = whole.clone();
-    wrong.endpoints[1].node = "c".to_owned();
-    wrong.endpoints[2].network = "other".to_owned();
-    wrong.services[0].network = "other".to_owned();
+    group(&mut wrong).endpoints[1].node = "c".to_owned();
+    group(&mut wrong).endpoints[2].network = "other".to_owned();
+    group(&mut wrong).services[0].network = "other".to_owned();
     let (tables, _) = render(&wrong, &facts(), FLOW_SETS, &Tables::default());
     assert_eq!((tables.endpoints.len(), tables.services.len()), (1, 0));
 
-    wrong.services = whole.services.clone();
-    let gone: Vec<_> = wrong.remove_invalid().iter().map(ToString::to_string).collect();
+    group(&mut wrong).services = whole.groups[&0].services.clone();
+    let gone: Vec<_> = wrong.remove_invalid().iter().map(|(_, wrong)| wrong.to_string()).collect();
     assert_eq!(gone, [r#"endpoints.node: there is no node "c""#, r#"endpoints.network: there is no network "other""#]);
-    assert_eq!((wrong.check(), wrong.endpoints.len()), (Ok(()), 1));
+    assert_eq!((wrong.check(), wrong.endpoints().count()), (Ok(()), 1));
 }
 
 #[test]
@@ -140,9 +145,9 @@ fn a_draining_task_gets_no_new_flows_and_keeps_its_old_ones() {
 }
 
 /// The text of a service or of its first task, changed.
-fn changed(remote: &[u8], with: impl FnOnce(&mut Desired)) -> Desired {
+fn changed(remote: &[u8], with: impl FnOnce(&mut Group)) -> Desired {
     let mut state = desired(remote, &[]);
-    with(&mut state);
+    with(group(&mut state));
     assert_eq!(state.check(), Ok(()));
     state
 }
@@ -176,7 +181,7 @@ fn a_drain_that_is_over_ends_everywhere_at_its_time() {
         state.endpoints[1].draining = true;
         state.endpoints[1].drain_until = Some(1000);
     });
-    let number = |tables: &Tables| tables.endpoints[&EndpointKey::new(5000, state.endpoints[1].mac)].backend;
+    let number = |tables: &Tables| tables.endpoints[&EndpointKey::new(5000, state.groups[&0].endpoints[1].mac)].backend;
     let during = rendered(&status::at(&state, 999), &rendered(&desired(&[1, 2], &[]), &Tables::default()));
     assert!(slots(&during).iter().any(|slot| slot.previous == number(&during)));
     let after = rendered(&status::at(&state, 1000), &during);
@@ -198,8 +203,9 @@ fn a_node_is_known_by_each_address_that_no_other_has() {
     let ip = |last| IpAddr::from([198, 51, 100, last]);
     let with = |b: &[u8], c: &[u8]| {
         let mut state = desired(&[], &[]);
-        state.nodes.push(Member { name: "c".to_owned(), vtep: [192, 0, 2, 3].into(), ..state.nodes[0].clone() });
-        for (node, addresses) in state.nodes.iter_mut().zip([b, c]) {
+        let nodes = Arc::make_mut(&mut state.nodes);
+        nodes.push(Member { name: "c".to_owned(), vtep: [192, 0, 2, 3].into(), ..nodes[0].clone() });
+        for (node, addresses) in nodes.iter_mut().zip([b, c]) {
             node.addresses = addresses.iter().map(|last| ip(*last)).collect();
         }
         state
@@ -209,7 +215,7 @@ fn a_node_is_known_by_each_address_that_no_other_has() {
     assert_eq!([1, 2, 3].map(|last| number(&before, ip(last))), [Some(1), Some(2), None]);
     // The address of one becomes that where another takes VXLAN: they stay two.
     let mut state = with(&[], &[2]);
-    state.nodes[1].vtep = ip(1);
+    Arc::make_mut(&mut state.nodes)[1].vtep = ip(1);
     let after = rendered(&state, &before);
     assert_eq!((number(&after, [192, 0, 2, 2].into()), number(&after, ip(1))), (Some(1), Some(3)));
 }

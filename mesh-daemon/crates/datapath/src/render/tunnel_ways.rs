@@ -20,7 +20,7 @@ pub(super) fn render(desired: &Desired, facts: &Facts, tables: &mut Tables) {
     let spare = Vec::from_iter(
         facts.arp_responders.iter().copied().filter(|it| facts.is_spare_card(*it, &desired.node.uplinks)),
     );
-    for member in &desired.nodes {
+    for member in desired.nodes.iter() {
         let outward = facts.paths.get(&member.vtep).map(|path| path.ifindex);
         let mut ways = leading_to(member.vtep, facts, &lengths);
         // A rule for the tunnel's source has chosen another table, so these routes are not the tunnel's.

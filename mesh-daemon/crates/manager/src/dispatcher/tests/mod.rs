@@ -439,7 +439,7 @@ fn tasks_of_a_node_that_is_down_serve_nobody_and_what_it_sends_is_taken() {
     assert_eq!((serving(&mut world), world.assignments(2).members.len()), (0, 2));
     // Its host rejoins as another node.
     world.write(|tx| tx.modify::<Node>(node_id(2), |node| node.vteps = vtep.clone()));
-    assert_eq!(world.assignments(2).members.into_keys().collect::<Vec<_>>(), [node_id(2)]);
+    assert_eq!(world.assignments(2).members.keys().copied().collect::<Vec<_>>(), [node_id(2)]);
     world.write(|tx| tx.modify::<Node>(node_id(2), |node| node.vteps = Vec::new()));
     world.write(|tx| tx.modify::<Node>(node_id(1), |node| node.status.state = NodeState::Ready));
     assert_eq!((serving(&mut world), world.assignments(2).members.len()), (1, 2));
