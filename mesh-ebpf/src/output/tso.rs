@@ -32,8 +32,8 @@ static TSO_TRIALS: LruHashMap<Addr, LastTrial, { limits::TSO_TRIALS as usize }> 
 /// Results of [`send_plain`] above those that are a [`Signal`]: the frame is plain and ready to leave, or it is spoilt.
 pub(super) const SENT: u32 = 0x100;
 pub(super) const FAILED: u32 = 0x200;
-/// Or'ed with the epoch of an offer: a plain copy leaves first.
-const PROBE: u32 = 0x400;
+/// Or'ed with a signal: the frame is plain for [`send_probe`].
+pub(super) const PROBE: u32 = 0x400;
 
 /// An element of either table.
 #[derive(Clone, Copy)]
@@ -143,10 +143,7 @@ pub(super) extern "C" fn send_plain(skb: *mut __sk_buff, node: *const Node, vni:
     if decided & (SENT | PROBE) != 0 && rewrite(packet, node, config, &template).is_err() {
         return FAILED;
     }
-    if decided & PROBE != 0 && send_copy(packet, node, &template).is_err() {
-        return FAILED;
-    }
-    decided & !PROBE
+    decided
 }
 
 /// The sequence number of a TCP frame, and the length of its data if that may travel plain.
@@ -231,13 +228,25 @@ fn rewrite(mut packet: TcPacket, node: &Node, config: &NodeConfig, template: &Te
     Ok(())
 }
 
-/// Sends a copy of a plain frame, and gives the frame its own headers back.
-#[inline(always)]
-fn send_copy(mut packet: TcPacket, node: &Node, template: &Template) -> Result<(), DropReason> {
+/// Sends a copy of a plain frame, and gives the frame its own headers back. Returns 0, or [`FAILED`]. It is a function of its own,
+/// because [`send_plain`] has no stack to spare.
+#[inline(never)]
+#[unsafe(no_mangle)]
+pub(super) extern "C" fn send_probe(skb: *mut __sk_buff, node: *const Node) -> u32 {
+    // SAFETY: as in `send_plain`.
+    let (Some(node), mut packet) = (unsafe { node.as_ref() }, TcPacket::of(skb)) else { return FAILED };
     packet.send_copy(node.ifindex);
-    let outer = if node.vtep.is_v4() { size_of::<Ipv4Header>() } else { size_of::<Ipv6Header>() };
-    let payload_len = (packet.len() - (ETH_LEN + outer) as u32) as u16;
-    restore_headers(&mut packet, template, [&node.source, &node.vtep], payload_len)
+    let (port, tcp_at) = if node.vtep.is_v4() {
+        (packet.read::<[u8; 2]>(Ipv4Header::L4), Ipv4Header::L4)
+    } else {
+        (packet.read::<[u8; 2]>(Ipv6Header::L4), Ipv6Header::L4)
+    };
+    let slot = port.map_or(u32::MAX, |port| u16::from_be_bytes(port).wrapping_sub(tso::FIRST_PORT).into());
+    // The flow has just used its context, so no other can take that.
+    let Some(context) = Shared::of_sender(slot) else { return FAILED };
+    let payload_len = (packet.len() - tcp_at as u32) as u16;
+    restore_headers(&mut packet, &context.get().template, [&node.source, &node.vtep], payload_len)
+        .map_or(FAILED, |()| 0)
 }
 
 /// Gives a plain frame between these nodes the headers of its flow.

@@ -132,6 +132,9 @@ impl TunnelRoute {
             match tso::send_plain(packet.context().cast(), self.node, action.target) {
                 tso::SENT => return Ok(self.ifindex),
                 tso::FAILED => return Err(DropReason::NoRoom),
+                probe if probe & tso::PROBE != 0 && tso::send_probe(packet.context().cast(), self.node) != 0 => {
+                    return Err(DropReason::NoRoom);
+                }
                 other => signal = other as u8,
             }
         }
