@@ -11,6 +11,7 @@ use crate::api::{self, Api, types};
 use crate::cluster::rpc::{Code, RpcError};
 use crate::diagnosis::doctor::nodes::Report;
 use crate::model::floating::AddressProbe;
+use crate::model::id::TaskId;
 use crate::model::inspection::Inspections;
 use crate::model::volume::FoundCopy;
 use crate::report::chain;
@@ -49,7 +50,11 @@ impl Answers for NodeContext {
     }
 
     fn inspect_tasks(&self) -> Answer<'_, Inspections> {
-        Box::pin(inspection::inspect(self.runtime.as_ref()))
+        Box::pin(inspection::inspect(self.runtime.as_ref(), None))
+    }
+
+    fn inspect_only(&self, tasks: Vec<TaskId>) -> Answer<'_, Inspections> {
+        Box::pin(inspection::inspect(self.runtime.as_ref(), Some(tasks)))
     }
 
     fn volumes(&self) -> Answer<'_, Vec<types::Volume>> {

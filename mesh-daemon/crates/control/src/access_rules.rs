@@ -49,6 +49,11 @@ fn is_foreign(label: &str) -> bool {
 pub fn doubts(view: &Tables, service: &Service, coming: &[String]) -> Vec<String> {
     let spec = &service.spec;
     let labels = &service.spec.annotations.labels;
+    let is_in_host = spec.networks().iter().any(|attachment| attachment.network_id == HOST_ID);
+    // A deployment asks this of every service, and most have nothing to doubt.
+    if !is_in_host && !labels.keys().chain(spec.task.container.labels.keys()).any(|key| access_rule::is_label(key)) {
+        return Vec::new();
+    }
     let networks = spec.networks().iter().filter_map(|attachment| view.networks().get(attachment.network_id));
     let rule =
         |own: &Labels| AccessRule::at_ports(own, networks.clone().map(|network| &network.spec.annotations.labels));
@@ -60,10 +65,7 @@ pub fn doubts(view: &Tables, service: &Service, coming: &[String]) -> Vec<String
             spec.task.container.labels.contains_key(ALLOW_LABEL) && !labels.contains_key(ALLOW_LABEL),
             "has no effect as a container label: use --label, or deploy.labels in Compose",
         ),
-        (
-            has_rule && spec.networks().iter().any(|attachment| attachment.network_id == HOST_ID),
-            "has no effect in the host network",
-        ),
+        (has_rule && is_in_host, "has no effect in the host network"),
         (is_opened, "of its network is not enforced for it during its audit"),
         (!has_rule && labels.contains_key(MODE_LABEL), "is missing, so its mode has no effect"),
     ];

@@ -12,7 +12,7 @@ use mesh_model::inspection::Inspections;
 use mesh_store::Tables;
 
 use super::denial::{Denial, Remedy};
-use super::party::Party;
+use super::party::{Party, Selection};
 use super::service_findings::{MAX_LISTED, capped, listed, nodes_of};
 use crate::types::Flow;
 use crate::{Evidence, Witnesses};
@@ -55,15 +55,14 @@ enum Cut {
 
 /// A change of the store, as the clients of services see it.
 pub struct Change<'a> {
-    view: &'a Tables,
-    before: Parties,
-    after: Parties,
+    before: &'a Tables,
+    after: &'a Tables,
 }
 
 impl<'a> Change<'a> {
-    /// The change from `view` to `after`.
-    pub fn new(view: &'a Tables, after: &Tables) -> Self {
-        Self { view, before: Parties::of(view), after: Parties::of(after) }
+    /// A change of services, tasks and networks.
+    pub fn new(before: &'a Tables, after: &'a Tables) -> Self {
+        Self { before, after }
     }
 
     /// The nodes to ask about this change. There are none unless a service goes, or gets other networks, ports or rules.
@@ -72,11 +71,14 @@ impl<'a> Change<'a> {
             let rules = party.networks.chunks(1).chain([&party.networks[..]]).map(|networks| party.rule_in(networks));
             (Vec::from_iter(rules), party.spec.networks.clone(), party.service.spec.endpoint.ports.clone())
         };
-        let has_changed = |party: &&Party| self.after.by_name.get(party.name()).map(access) != Some(access(party));
-        let changed = Vec::from_iter(self.before.by_name.values().filter(has_changed));
+        let touched = Selection::of_change(self.before, self.after);
+        let [before, after] = [self.before, self.after].map(|view| Parties::new(touched.parties(view)));
+        let has_changed = |party: &&Party| after.by_name.get(party.name()).map(access) != Some(access(party));
+        let changed = Vec::from_iter(before.by_name.values().filter(has_changed));
         (!changed.is_empty()).then(|| Witnesses {
-            inspected: nodes_of(self.view, changed.iter().flat_map(|party| &party.tasks)),
-            senders: self.view.nodes().iter().cloned().collect(),
+            inspected: nodes_of(self.before, changed.iter().flat_map(|party| &party.tasks)),
+            only: None,
+            senders: self.before.nodes().iter().cloned().collect(),
             seconds: None,
         })
     }
@@ -88,7 +90,8 @@ impl<'a> Change<'a> {
             return vec![unchecked(", because a node is slow")];
         };
         let silent = Some(listed(flows.silent_nodes.into_keys())).filter(|nodes| !nodes.is_empty());
-        let findings = self.before.cut_by(&self.after, &inspections, &flows.flows, remedy).into_iter();
+        let [before, after] = [self.before, self.after].map(Parties::of);
+        let findings = before.cut_by(&after, &inspections, &flows.flows, remedy).into_iter();
         let findings = findings.map(|finding| format!("WARNING: {}; {}", finding.found, finding.fix));
         findings.chain(silent.map(|nodes| unchecked(&format!(" on {nodes}")))).collect()
     }
@@ -96,8 +99,11 @@ impl<'a> Change<'a> {
 
 impl Parties {
     pub(super) fn of(view: &Tables) -> Self {
+        Self::new(Party::all(view).collect())
+    }
+
+    fn new(mut all: Vec<Party>) -> Self {
         // Containers on different nodes may have one name.
-        let mut all = Vec::from_iter(Party::all(view));
         all.sort_by_key(|party| party.running);
         Self { by_name: all.into_iter().map(|party| (party.name().to_owned(), party)).collect() }
     }

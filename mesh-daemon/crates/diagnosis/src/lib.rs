@@ -21,6 +21,7 @@ use std::sync::Arc;
 use mesh_api_types as types;
 use mesh_model::inspection::Inspections;
 use mesh_model::node::Node;
+use mesh_model::task::Task;
 
 pub use self::denial::Remedy;
 pub use self::service_findings::Examined;
@@ -37,6 +38,8 @@ pub const HOST_FIREWALL: &str = "HostFirewall";
 pub struct Witnesses {
     /// The nodes that are to look into their tasks.
     pub inspected: Vec<Arc<Node>>,
+    /// The tasks that matter there. None stands for all.
+    pub only: Option<Vec<Arc<Task>>>,
     /// The nodes that are to tell their flows.
     pub senders: Vec<Arc<Node>>,
     /// How far back the flows go. None stands for all that the nodes remember.

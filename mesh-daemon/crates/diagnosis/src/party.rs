@@ -14,7 +14,7 @@ use mesh_model::node::NodeState;
 use mesh_model::service::{EndpointMode, Port, STACK_LABEL, Service, ServiceSpec};
 use mesh_model::state::TaskState;
 use mesh_model::task::{Task, TaskSpec};
-use mesh_store::{Key, Tables, template};
+use mesh_store::{Key, Object, Table, Tables, template};
 
 #[derive(Clone)]
 pub(super) struct Party {
@@ -46,6 +46,13 @@ impl Party {
     pub(super) fn all(view: &Tables) -> impl Iterator<Item = Self> {
         let containers = view.tasks().iter().filter_map(|task| Self::of_container(view, task));
         view.services().iter().map(|service| Self::of_service(view, service)).chain(containers)
+    }
+
+    /// Those of [`Self::all`] that may be in one of these networks, in the same order.
+    pub(super) fn in_networks(view: &Tables, networks: &[Arc<Network>]) -> Vec<Self> {
+        let mut selection = Selection::default();
+        networks.iter().for_each(|network| selection.add_members(view, network.id));
+        selection.parties(view)
     }
 
     fn of_service(view: &Tables, service: &Arc<Service>) -> Self {
@@ -198,6 +205,56 @@ impl Party {
             .chain(running.flat_map(|task| &task.status.ports));
         all.filter(|port| port.published_port != 0).collect()
     }
+}
+
+/// Some services and containers. Building a [`Party`] copies a spec, which is too dear to do for all of a large swarm.
+#[derive(Default)]
+pub(super) struct Selection {
+    services: BTreeSet<ServiceId>,
+    /// By name, because containers on different nodes may have one.
+    containers: BTreeSet<String>,
+}
+
+impl Selection {
+    /// The parties whose service, tasks or networks differ between two states of the store with the same nodes.
+    pub(super) fn of_change(before: &Tables, after: &Tables) -> Self {
+        let mut selection = Self::default();
+        for (view, other) in [(before, after), (after, before)] {
+            selection.services.extend(not_shared(view.services(), other.services()).map(|service| service.id));
+            not_shared(view.tasks(), other.tasks()).for_each(|task| selection.add_owner(task));
+            not_shared(view.networks(), other.networks()).for_each(|network| selection.add_members(view, network.id));
+        }
+        selection
+    }
+
+    /// The services, then the containers.
+    pub(super) fn parties(&self, view: &Tables) -> Vec<Party> {
+        let services = self.services.iter().filter_map(|id| view.services().get(*id));
+        let mut tasks = Vec::from_iter(self.containers.iter().flat_map(|name| view.tasks().by_name(name)));
+        tasks.sort_by_key(|task| task.id);
+        // The index of names ignores case, so two names may lead to one task.
+        tasks.dedup_by_key(|task| task.id);
+        let containers = tasks.into_iter().filter_map(|task| Party::of_container(view, task));
+        services.map(|service| Party::of_service(view, service)).chain(containers).collect()
+    }
+
+    /// Tasks count too, because an unfinished update leaves them in networks that their service has left.
+    fn add_members(&mut self, view: &Tables, network: NetworkId) {
+        self.services.extend(view.services().by_key(Key::Network(network)).map(|service| service.id));
+        view.tasks().by_key(Key::Network(network)).for_each(|task| self.add_owner(task));
+    }
+
+    fn add_owner(&mut self, task: &Task) {
+        match task.service_id {
+            Some(service) => self.services.insert(service),
+            None => self.containers.insert(task.annotations.name.clone()),
+        };
+    }
+}
+
+/// The objects of a table that the other lacks, or has in another version. A change never alters an object in place.
+fn not_shared<'a, T: Object>(table: &'a Table<T>, other: &'a Table<T>) -> impl Iterator<Item = &'a Arc<T>> {
+    table.iter().filter(|object| other.get(object.id()).is_none_or(|its| !Arc::ptr_eq(object, its)))
 }
 
 fn is_serving(task: &Task) -> bool {

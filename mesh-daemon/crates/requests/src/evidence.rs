@@ -10,6 +10,7 @@ use mesh_diagnosis::{Evidence, HOST_FIREWALL, Remedy, Witnesses};
 use mesh_model::id::NodeId;
 use mesh_model::inspection::Inspections;
 use mesh_model::node::{Node, NodeState};
+use mesh_model::task::Task;
 use mesh_store::Tables;
 use tokio::time::timeout;
 
@@ -22,7 +23,7 @@ impl Nodes {
     /// Asks all witnesses at once.
     pub async fn gather(&self, witnesses: Witnesses) -> Evidence {
         let (inspections, flows) = tokio::join!(
-            self.inspections(witnesses.inspected),
+            self.inspect(witnesses.inspected, witnesses.only.as_deref()),
             self.summed_flows(witnesses.senders, witnesses.seconds)
         );
         Evidence { inspections, flows }
@@ -37,7 +38,16 @@ impl Nodes {
 
     /// The tasks of a node that does not answer are left out.
     pub async fn inspections(&self, nodes: Vec<Arc<Node>>) -> Inspections {
-        let answers = ask_each(nodes, |node| self.inspect_tasks(node)).await;
+        self.inspect(nodes, None).await
+    }
+
+    async fn inspect(&self, nodes: Vec<Arc<Node>>, only: Option<&[Arc<Task>]>) -> Inspections {
+        let ask = |node| async move {
+            let Some(tasks) = only else { return self.inspect_tasks(node).await };
+            let there = tasks.iter().filter(|task| task.node_id == Some(node)).map(|task| task.id).collect();
+            self.inspect_only(node, there).await
+        };
+        let answers = ask_each(nodes, ask).await;
         answers.into_iter().filter_map(|(_, answer)| answer.ok()).flatten().collect()
     }
 

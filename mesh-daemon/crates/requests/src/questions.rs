@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use mesh_cluster::rpc::{Code, RpcError};
 use mesh_diagnosis::doctor::nodes::Report;
 use mesh_model::floating::AddressProbe;
-use mesh_model::id::NodeId;
+use mesh_model::id::{NodeId, TaskId};
 use mesh_model::inspection::Inspections;
 use mesh_model::volume::FoundCopy;
 use serde::{Deserialize, Serialize};
@@ -70,6 +70,8 @@ questions! {
     Flows: fn flows(seconds: Option<u64>) -> types::Flows, within Duration::from_secs(5);
     /// The images and listeners of the node's tasks.
     Inspection: fn inspect_tasks() -> Inspections, within Duration::from_secs(5);
+    /// The images and listeners of these tasks. A node of 0.4 answers for all of its tasks.
+    InspectionOf: fn inspect_only(tasks: Vec<TaskId>) -> Inspections, within Duration::from_secs(5);
     /// The node's volumes with their sizes, which it measures for up to five seconds.
     Volumes: fn volumes() -> Vec<types::Volume>, within Duration::from_secs(15);
     /// The node's copies of the volumes whose names [have](crate::has_prefix) one of these prefixes.

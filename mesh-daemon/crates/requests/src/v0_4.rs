@@ -54,6 +54,7 @@ pub(crate) async fn ask(nodes: &Nodes, node: NodeId, question: &Question) -> Opt
         Question::Doctor | Question::Usage | Question::Survey(_) | Question::Flows(_) | Question::Inspection => {
             return None;
         }
+        Question::InspectionOf(_) => return Some(nodes.fetch(node, Question::Inspection).await),
         Question::Loads => (LOADS_PATH.to_owned(), None),
         Question::Volumes => (VOLUMES_PATH.to_owned(), None),
         Question::Copies(prefixes) => (format!("{COPIES_PATH}?prefixes={}", prefixes.join(",")), None),

@@ -9,6 +9,7 @@ use futures_util::{StreamExt as _, stream};
 
 use crate::cluster::rpc::{Code, RpcError};
 use crate::datapath::sockets::{self, Listening};
+use crate::model::id::TaskId;
 use crate::model::inspection::{Inspection, Inspections};
 use crate::model::service::Protocol;
 use crate::report::chain;
@@ -27,10 +28,14 @@ const ACCEPT_TIMEOUT: Duration = Duration::from_millis(200);
 /// The embedded DNS server has its sockets in each task.
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
-pub(crate) async fn inspect(runtime: &Runtime) -> Result<Inspections, RpcError> {
+/// Looks into all tasks, or `only` into some.
+pub(crate) async fn inspect(runtime: &Runtime, only: Option<Vec<TaskId>>) -> Result<Inspections, RpcError> {
     let failed =
         |error: &dyn std::error::Error| RpcError::new(Code::Internal, format!("inspect tasks: {}", chain(error)));
-    let containers = runtime.list().await.map_err(|error| failed(&error))?;
+    let mut containers = runtime.list().await.map_err(|error| failed(&error))?;
+    if let Some(only) = only {
+        containers.retain(|container| container.task.is_some_and(|task| only.contains(&task)));
+    }
     let running = Vec::from_iter(
         containers.iter().filter(|it| matches!(it.state, State::Running { .. })).map(|it| it.id.clone()),
     );

@@ -25,7 +25,7 @@ pub fn without_leader(view: &Tables) -> Finding {
 pub fn witnesses(view: &Tables) -> Witnesses {
     // A caller may have ended, and have been the only task of its node.
     let senders = view.nodes().iter().cloned().collect();
-    Witnesses { inspected: nodes_of(view, view.tasks().iter()), senders, seconds: Some(RECENT_SECONDS) }
+    Witnesses { inspected: nodes_of(view, view.tasks().iter()), only: None, senders, seconds: Some(RECENT_SECONDS) }
 }
 
 /// The findings of all services. `ever` has all flows that the nodes remember.

@@ -81,6 +81,7 @@ impl Course<'_> {
                 let is_direct = way.source.is_some() && !matches!(way.entrance, Some(Entrance::Published { .. }));
                 Witnesses {
                     inspected: nodes_of(view, way.destination.tasks.iter()),
+                    only: Some(way.destination.tasks.clone()),
                     senders: if is_direct {
                         hosts_of(view, way.tasks())
                     } else {
@@ -91,7 +92,7 @@ impl Course<'_> {
             }
             Err(dead_end) => {
                 let callers = source.iter().filter(|_| dead_end.is_unknown_name).flat_map(|source| &source.tasks);
-                Witnesses { inspected: Vec::new(), senders: hosts_of(view, callers), seconds: Some(MAX_SECONDS) }
+                Witnesses { senders: hosts_of(view, callers), seconds: Some(MAX_SECONDS), ..Witnesses::default() }
             }
         }
     }

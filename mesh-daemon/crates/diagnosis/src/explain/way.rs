@@ -104,7 +104,7 @@ impl Way {
                 && rivals.is_empty()
                 && source.iter().any(|caller| caller.knows(other, to))
         };
-        let hidden = listed(Party::all(view).filter(is_hidden).map(|party| party.name().to_owned()));
+        let hidden = listed(neighbours(view, source.as_ref()).filter(is_hidden).map(|party| party.name().to_owned()));
         let doubt = source.as_ref().and_then(|caller| wrong_addresses::other_stack_advice(caller, &destination, to));
         let tie = (!rivals.is_empty()).then(|| wrong_addresses::ambiguity_advice(to, &listed(rivals.iter().cloned())));
         let mut way = Self::new(source, destination, port).by_name(view, to, rivals);
@@ -340,6 +340,11 @@ fn network_names(party: &Party) -> String {
     if names.is_empty() { "no network".to_owned() } else { names }
 }
 
+/// The parties whose names the source can resolve.
+fn neighbours(view: &Tables, source: Option<&Party>) -> impl Iterator<Item = Party> {
+    Party::in_networks(view, source.map_or(&[], |source| source.networks.as_slice())).into_iter()
+}
+
 /// What the source's resolver chooses, with the others that it gives too. Else any that has the name.
 fn resolve(view: &Tables, source: Option<&Party>, name: &str) -> Option<(Party, Vec<String>)> {
     let stack = source.and_then(|party| party.service.spec.annotations.labels.get(STACK_LABEL));
@@ -352,7 +357,7 @@ fn resolve(view: &Tables, source: Option<&Party>, name: &str) -> Option<(Party, 
         let kinship = is_service.then(|| Kinship::of(&party.name().to_ascii_lowercase(), &stack, &name));
         Some((!is_service, kinship, !is_service && party.running == 0, position))
     };
-    let mut ranked = Vec::from_iter(Party::all(view).filter_map(|party| Some((rank(&party)?, party))));
+    let mut ranked = Vec::from_iter(neighbours(view, source).filter_map(|party| Some((rank(&party)?, party))));
     ranked.sort_by_key(|(rank, _)| *rank);
     let mut ranked = ranked.into_iter();
     if let Some((best, party)) = ranked.next() {

@@ -1,7 +1,9 @@
 //! Whom a change cuts off.
 
 use super::*;
+use crate::cut_off::Change;
 use crate::denial::Remedy;
+use crate::party::Selection;
 
 /// What a change of `db` is warned of. It is in `open` and `closed`, and publishes 8080.
 async fn cut_by(flow: Value, change: impl Fn(&mut Swarm)) -> String {
@@ -79,4 +81,34 @@ async fn calls_from_and_to_the_outside_count() {
     let inward = || json!({"Source": "(outside)", "Port": 80});
     assert_eq!(cut_by(inward(), shut_in).await, "");
     assert!(cut_by(inward(), |it| it.service().spec.endpoint.ports.clear()).await.ends_with("port 8080 is closed"));
+}
+
+#[tokio::test]
+async fn a_change_looks_only_at_the_parties_that_it_touches() {
+    let (mut swarm, none) = (Swarm::default(), json!([]));
+    swarm.add("web", &["open"], &none).add("container:tool", &["open"], &none).add("db", &["closed"], &none);
+    // Its task is still in the network.
+    swarm.add("left", &["open"], &none).service().spec.task.networks.clear();
+    let store = swarm.store().await;
+    let before = store.view();
+    let touched = |after: &Tables| {
+        Vec::from_iter(Selection::of_change(&before, after).parties(&before).iter().map(|it| it.name().to_owned()))
+    };
+    assert!(touched(&before).is_empty());
+    let close = |network: &mut Network| {
+        network.spec.annotations.labels.insert("mesh.allow-from".to_owned(), String::new());
+    };
+    store.update(|tx| tx.modify::<Network>(network_id("open"), close)).await.unwrap();
+    assert_eq!(touched(&store.view()), ["web", "left", "container:tool"]);
+    assert!(Change::new(&before, &store.view()).witnesses().is_some());
+}
+
+#[tokio::test]
+async fn only_the_tasks_of_the_destination_are_inspected() {
+    let (mut swarm, none) = (Swarm::default(), json!([]));
+    let wanted =
+        swarm.add("web", &["open"], &none).add("other", &["open"], &none).add("db", &["open"], &none).task().id;
+    let view = swarm.store().await.view();
+    let witnesses = Connection::new(&view, "web", "db", None).unwrap().follow(&Inspections::new()).witnesses();
+    assert_eq!(Vec::from_iter(witnesses.only.unwrap().iter().map(|task| task.id)), [wanted]);
 }
