@@ -255,6 +255,11 @@ pub trait LocalVolumes: Containers {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 
+    /// Lists the volumes for a caller that does not need their containers, which the driver may then leave out.
+    fn volumes_without_users(&self) -> RuntimeFuture<'_, Vec<Volume>> {
+        self.volumes()
+    }
+
     /// The data directory and the settings of a volume, also with an engine. None if it does not exist.
     fn find_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, Option<(PathBuf, VolumeSpec)>>;
 

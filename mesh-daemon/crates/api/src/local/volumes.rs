@@ -82,7 +82,8 @@ pub(crate) async fn list(State(api): Api, params: Params) -> Result<Json<Value>,
 }
 
 pub(crate) async fn inspect(State(api): Api, Path(name): Path<String>) -> Result<Json<types::Volume>, Error> {
-    let found = all(&api).await?.iter().find(|volume| volume.name == name).map(to_api);
+    let volumes = api.runtime().volumes_without_users().await.map_err(|error| runtime_error(&error))?;
+    let found = volumes.iter().find(|volume| volume.name == name).map(to_api);
     let absent = || Error::Refused { status: StatusCode::NOT_FOUND, message: format!("get {name}: no such volume") };
     found.map(Json).ok_or_else(absent)
 }

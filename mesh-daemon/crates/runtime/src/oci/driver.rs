@@ -301,6 +301,11 @@ impl LocalVolumes for OciRuntime {
         Box::pin(blocking(move || inner.volumes.list(&inner.directories()?)))
     }
 
+    fn volumes_without_users(&self) -> RuntimeFuture<'_, Vec<Volume>> {
+        let volumes = self.0.volumes.clone();
+        Box::pin(blocking(move || volumes.list(&[])))
+    }
+
     fn find_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, Option<(PathBuf, VolumeSpec)>> {
         let (volumes, name) = (self.0.volumes.clone(), name.to_owned());
         Box::pin(blocking(move || volumes.find(&name)))

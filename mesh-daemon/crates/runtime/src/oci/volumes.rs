@@ -10,7 +10,7 @@ use mesh_base::{atomic_file, tree};
 use mesh_images::{Digest, ImageConfig};
 use mesh_model::container::{Mount, MountKind, Relabel};
 use parking_lot::Mutex;
-use serde_json::Value;
+use serde::Deserialize;
 
 use super::bundle::Bind;
 use super::inheritance::{self, Inherited};
@@ -18,6 +18,17 @@ use super::mounting::{self, DATA, UNTRIED, VolumeMount};
 use super::state_dir::{self, Record, StateDir};
 use super::{docker_paths, local_driver, tree_size};
 use crate::{Container, ContainerId, RuntimeError, Volume, VolumeSpec, mount_table};
+
+/// The little of a `config.json` that a listing needs. Most of that file is the filter of system calls.
+#[derive(Default, Deserialize)]
+struct ConfiguredMounts {
+    mounts: Vec<ConfiguredMount>,
+}
+
+#[derive(Deserialize)]
+struct ConfiguredMount {
+    source: Option<PathBuf>,
+}
 
 /// The volumes of a node.
 #[derive(Clone, Debug)]
@@ -212,10 +223,10 @@ impl Volumes {
     pub(super) fn list(&self, containers: &[StateDir]) -> Result<Vec<Volume>, RuntimeError> {
         let (mut mounts, mut unknown) = (Vec::new(), Vec::new());
         for container in containers {
-            let configuration: Value = state_dir::read_if_valid(&container.configuration()).unwrap_or_default();
+            let configuration: ConfiguredMounts =
+                state_dir::read_if_valid(&container.configuration()).unwrap_or_default();
             let id = container.id();
-            let sources = configuration["mounts"].as_array().into_iter().flatten();
-            let sources = sources.filter_map(|mount| Some(PathBuf::from(mount["source"].as_str()?)));
+            let sources = configuration.mounts.into_iter().filter_map(|mount| mount.source);
             // The source of a subpath mount is outside the volume, so consult the record too.
             let record = state_dir::read::<Record>(&container.record());
             unknown.extend(record.is_err().then(|| id.clone()));
