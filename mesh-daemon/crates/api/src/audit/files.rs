@@ -2,12 +2,14 @@
 
 use std::collections::VecDeque;
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::io::{self, BufRead as _, BufReader, SeekFrom, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
 
 /// Files per log: `NAME.log`, then `NAME.log.1` and so on.
 const FILES: u64 = 4;
+/// The end of a file in which its last lines are first sought. That doubles until it has enough of them.
+const TAIL_BYTES: u64 = 64 << 10;
 
 /// The files of one log.
 pub(super) struct RotatedFiles {
@@ -64,13 +66,7 @@ impl RotatedFiles {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 file => file?,
             };
-            let mut older = VecDeque::new();
-            for line in BufReader::new(file).split(b'\n') {
-                if older.len() == missing {
-                    older.pop_front();
-                }
-                older.push_back(line?);
-            }
+            let mut older = last_lines(file, missing)?;
             older.append(&mut lines);
             lines = older;
         }
@@ -78,6 +74,36 @@ impl RotatedFiles {
     }
 }
 
+/// The last lines of a file, oldest first. `count` is not zero.
+fn last_lines(mut file: impl io::Read + io::Seek, count: usize) -> io::Result<VecDeque<Vec<u8>>> {
+    let (length, mut window) = (file.seek(SeekFrom::End(0))?, TAIL_BYTES);
+    loop {
+        let start = file.seek(SeekFrom::Start(length.saturating_sub(window)))?;
+        let mut lines = VecDeque::new();
+        // The window may begin within a line.
+        for line in BufReader::new(&mut file).split(b'\n').skip(usize::from(start > 0)) {
+            if lines.len() == count {
+                lines.pop_front();
+            }
+            lines.push_back(line?);
+        }
+        if start == 0 || lines.len() == count {
+            return Ok(lines);
+        }
+        window = window.saturating_mul(2);
+    }
+}
+
 fn ignore(kind: io::ErrorKind, result: io::Result<()>) -> io::Result<()> {
     result.or_else(|error| if error.kind() == kind { Ok(()) } else { Err(error) })
+}
+
+#[test]
+fn the_last_lines_are_whole_wherever_a_window_begins() {
+    let lines = Vec::from_iter((0..50_000).map(|number| number.to_string().into_bytes()));
+    let text = [lines.join(&b'\n'), b"\n".to_vec()].concat();
+    for count in [1, 10_922, 10_923, 30_000, 60_000] {
+        let found = last_lines(io::Cursor::new(&text), count).unwrap();
+        assert!(found.iter().eq(&lines[lines.len().saturating_sub(count)..]), "{count}");
+    }
 }
