@@ -101,10 +101,10 @@ impl Swarm {
 #[test]
 fn a_burst_is_encoded_once_for_all_nodes_and_compressed_for_those_that_read_it() {
     let mut swarm = Swarm::new(50);
-    (100..200).for_each(|number| swarm.world.task(number, 50, TaskState::Running));
+    (100..200).for_each(|number| swarm.world.task(number, 1, TaskState::Running));
     swarm.settle();
     assert_eq!(swarm.encoded, 200, "each backend once, and each task for its node");
-    let [plain, compressed] = [1, 2].map(|number| swarm.received[&node_id(number)]);
+    let [plain, compressed] = [3, 4].map(|number| swarm.received[&node_id(number)]);
     assert!(compressed < plain / 5, "{compressed} of {plain} bytes");
 }
 
