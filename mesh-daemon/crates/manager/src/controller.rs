@@ -7,6 +7,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use mesh_model::cluster::Cluster;
 use mesh_model::id::{NodeId, ServiceId, TaskId};
+use mesh_model::network::Network;
 use mesh_model::node::NodeState;
 use mesh_model::places::Places;
 use mesh_model::reason::Reason;
@@ -40,7 +41,7 @@ struct Dirty {
     places: BTreeSet<Places>,
     networks: bool,
     tasks: bool,
-    /// Ports or addresses were released, which other objects may be waiting for.
+    /// Ports or addresses were released or added, which other objects may be waiting for.
     freed: bool,
 }
 
@@ -132,8 +133,8 @@ impl Controllers {
                 self.dirty.services.extend(volume.claims.iter().filter_map(|claim| claim.service_id));
             }
             AnyObject::Network(network) => {
-                self.dirty.networks = true;
-                self.dirty.services.extend(view.services().iter().map(|service| service.id));
+                (self.dirty.networks, self.dirty.tasks, self.dirty.freed) = (true, true, true);
+                self.dirty.services.extend(users(view, network));
                 if let (Event::Removed(_), Some(allocator)) = (event, &mut self.allocator) {
                     allocator.free_network(network.id);
                 }
@@ -384,6 +385,15 @@ fn wait(task: &Task, reason: Option<Reason>, pass: &mut Pass) {
     }
 }
 
+/// The services that are in a network, or have a task there. Any may need the ingress network without naming it.
+fn users(view: &Tables, network: &Network) -> Vec<ServiceId> {
+    if network.spec.ingress {
+        return view.services().iter().map(|service| service.id).collect();
+    }
+    let of_tasks = view.tasks().by_key(Key::Network(network.id)).filter_map(|task| task.service_id);
+    view.services().by_key(Key::Network(network.id)).map(|service| service.id).chain(of_tasks).collect()
+}
+
 /// Services that wait for an allocation, for themselves or their tasks.
 fn waiting_services(view: &Tables) -> impl Iterator<Item = ServiceId> + '_ {
     let refused = view.services().by_key(Key::Refused).map(|service| service.id);
@@ -406,4 +416,35 @@ fn orphan_tasks(view: &Tables, now: Timestamp, pass: &mut Pass) -> Option<Timest
         }
     }
     next
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_model::id::NetworkId;
+    use mesh_model::meta::Annotations;
+    use mesh_model::network::NetworkSpec;
+    use mesh_model::service::ServiceSpec;
+    use mesh_model::task::NetworkAttachmentSpec;
+    use mesh_store::{Tx, View};
+
+    use super::*;
+
+    #[test]
+    fn a_network_makes_only_the_services_due_that_may_depend_on_it() {
+        let mut view = Tx::draft(View::default());
+        for number in 1..=3 {
+            let mut spec = ServiceSpec { annotations: Annotations::named(format!("s{number}")), ..Default::default() };
+            let (network_id, (aliases, driver_options, addresses)) = (NetworkId::from_u128(number), Default::default());
+            spec.task.networks = vec![NetworkAttachmentSpec { network_id, aliases, driver_options, addresses }];
+            let allocation_error = if number == 3 { "no address".to_owned() } else { String::new() };
+            view.create(Service { allocation_error, ..Service::new(ServiceId::from_u128(number), spec) }).unwrap();
+        }
+        for (ingress, expected) in [(false, &[1, 3][..]), (true, &[1, 2, 3])] {
+            let network = Network::new(NetworkId::from_u128(1), NetworkSpec { ingress, ..NetworkSpec::default() });
+            let mut controllers = Controllers::new(Box::new(|| TaskId::from_u128(1)));
+            controllers.handle_event(&view, &Event::Created(AnyObject::Network(Arc::new(network))));
+            let due = controllers.dirty.widened(&view).services;
+            assert_eq!(Vec::from_iter(due.iter().map(|id| id.to_u128())), expected, "ingress: {ingress}");
+        }
+    }
 }
