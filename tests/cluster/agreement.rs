@@ -51,14 +51,6 @@ fn desired(nodes: usize, me: usize, tasks: &[Task]) -> Desired {
     let mut endpoints: Vec<_> = tasks.iter().map(endpoint).collect();
     let turn = me % endpoints.len().max(1);
     endpoints.rotate_left(turn);
-    let services = vec![Service {
-        name: "web".to_owned(),
-        network: "net".to_owned(),
-        vips: vec![[10, 0, 9, 250].into()],
-        ports: vec![Port::new(Protocol::Tcp, 80, 8080)],
-        return_path: ReturnPath::Tunnel,
-        ..Service::default()
-    }];
     let desired = Desired {
         floating: Vec::new(),
         version: 0,
@@ -103,10 +95,21 @@ fn desired(nodes: usize, me: usize, tasks: &[Task]) -> Desired {
             scope: Scope::Swarm,
         }]
         .into(),
-        groups: Group { services, endpoints, ..Group::default() }.alone(),
+        groups: Group { services: vec![web()], endpoints, ..Group::default() }.alone(),
     };
     assert_eq!(desired.check(), Ok(()));
     desired
+}
+
+fn web() -> Service {
+    Service {
+        name: "web".to_owned(),
+        network: "net".to_owned(),
+        vips: vec![[10, 0, 9, 250].into()],
+        ports: vec![Port::new(Protocol::Tcp, 80, 8080)],
+        return_path: ReturnPath::Tunnel,
+        ..Service::default()
+    }
 }
 
 fn facts(nodes: usize, tasks: &[Task]) -> Facts {

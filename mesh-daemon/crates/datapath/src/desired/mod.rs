@@ -278,7 +278,7 @@ pub struct Service {
     /// For how many seconds a silent client stays with its task, with `balancing = "client"`.
     pub affinity_seconds: Option<u32>,
     /// How many slots its table has: a power of two, the same on all nodes. The caller should only let it grow
-    /// ([`maglev::size`]): then no flow is lost. Left out, it follows the number of tasks, and a service that loses
+    /// ([`crate::maglev::size`]): then no flow is lost. Left out, it follows the number of tasks, and a service that loses
     /// half of them may lose flows.
     pub slots: Option<u32>,
     /// Rate limit for new flows, on each node with a task; unlimited if omitted.

@@ -290,6 +290,8 @@ impl Datapath {
     /// # Errors
     /// The kernel refuses something. What was done until then stays; the next call goes on from it.
     pub async fn reconcile(&mut self, desired: &Desired) -> Result<(), DatapathError> {
+        // A port that is new must not get past a firewall that is new.
+        self.gate.follow()?;
         let holds = |survey: &Survey| {
             (&survey.node, &survey.nodes) == (&desired.node, &desired.nodes) && survey.links.iter().eq(desired.links())
         };
@@ -313,7 +315,6 @@ impl Datapath {
     async fn survey_host(&mut self, desired: &Desired) -> Result<Survey, DatapathError> {
         self.next_survey_at = Instant::now() + SURVEY_INTERVAL;
         self.log.flush();
-        self.gate.follow()?;
         let mut facts = self.observer.read(desired).await?;
         if self.uplinks != desired.node.uplinks {
             check_uplinks(desired, &facts)?;

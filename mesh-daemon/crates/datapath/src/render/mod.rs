@@ -1,6 +1,6 @@
 //! Renders a desired state and the host's facts into the contents of the maps. Pure.
 //!
-//! The host's part and each group are rendered on their own, and merged. A [`Renderer`] skips the parts that have not changed since
+//! The host's part and each group are rendered on their own, and merged. A `Renderer` skips the parts that have not changed since
 //! its last pass, so a full render is its first pass.
 
 use std::collections::BTreeMap;
