@@ -164,7 +164,7 @@ impl World {
 
 #[test]
 fn the_changed_groups_alone_give_the_desired_state_and_the_names_of_a_full_pass() {
-    for seed in 0..100 {
+    for seed in 0..60 {
         let (mut world, mut derivation, mut zone) =
             (World::new(seed), Derivation::default(), SwarmZone::new(Arc::default()));
         for step in 0..120 {

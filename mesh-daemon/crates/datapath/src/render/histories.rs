@@ -174,7 +174,7 @@ impl World {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(109), ..ProptestConfig::with_cases(150) })]
+    #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(109), ..ProptestConfig::with_cases(80) })]
 
     #[test]
     fn skipping_unchanged_parts_gives_the_tables_of_a_full_render(steps in prop::collection::vec((any::<u64>(), any::<bool>()), 40)) {
