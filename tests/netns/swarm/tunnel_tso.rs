@@ -48,7 +48,7 @@ fn bulk_data_travels_plain_without_a_setting_and_a_closed_port_is_no_warning() {
     nodes.until("doctor names the closed port", is_named).unwrap();
     assert!(meshctl("datapath status --interval-ms 10").contains("plain TCP does not reach 192.0.2.2"));
     let said = meshctl("doctor");
-    assert!(said.lines().any(|line| line.starts_with("ok") && line.contains("does not reach")), "{said}");
+    assert!(said.lines().any(|line| line.contains(" ok ") && line.contains("does not reach")), "{said}");
 
     meshctl("swarm update --tunnel-tso=false");
     nodes.until("doctor forgets it", |_| Ok(!meshctl("doctor").contains("does not reach"))).unwrap();
