@@ -1,9 +1,10 @@
 //! mesh-bench: measures the data path, the API and the cluster beside references, in one run on one machine.
 //!
-//! `mesh-bench [katran|datapath|live|net|api|commands|cluster|deploy|volumes|import|scale|fleet|outages|updates|sick]... [--quick | --page FILE]`; `cargo xtask bench` builds and runs it.
+//! `mesh-bench [katran|datapath|live|net|api|commands|changes|cluster|deploy|volumes|import|scale|fleet|outages|updates|sick]... [--quick | --page FILE]`; `cargo xtask bench` builds and runs it.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "it talks to the person who started it")]
 
 mod api;
+mod changes;
 mod cluster;
 mod commands;
 mod datapath;
@@ -59,6 +60,7 @@ const PARTS: &[Part] = &[
     ("net", net::run),
     ("api", api::run),
     ("commands", commands::run),
+    ("changes", changes::run),
     ("cluster", cluster::run),
     ("deploy", deploy::run),
     ("volumes", volumes::run),

@@ -35,6 +35,8 @@ enum Part {
     Api,
     /// Every command of meshctl and every route of the API, with 10 and with 1,000 services.
     Commands,
+    /// The processor time of one change, with 50 and with 500 services.
+    Changes,
     /// Failure detection and recovery times, and a node's resource usage.
     Cluster,
     /// A small change in a large image, from the build to three nodes, beside a registry and Swarm.
@@ -64,6 +66,7 @@ impl Part {
             Self::Net => "net",
             Self::Api => "api",
             Self::Commands => "commands",
+            Self::Changes => "changes",
             Self::Cluster => "cluster",
             Self::Deploy => "deploy",
             Self::Volumes => "volumes",
