@@ -4,16 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_common::addr::{Addr, Mac};
-use mesh_common::node::LOOPBACK;
 use mesh_common::route::Prefix;
-use mesh_common::service::{AclKey, egress_rule, service_flag};
+use mesh_common::service::{AclKey, egress_rule};
 
 use super::super::facts::Facts;
 use super::super::tables::Tables;
 use super::surroundings::Surroundings;
 use crate::desired::port::Port;
-use crate::desired::{Bind, EgressRules, LocalNode, Subnet};
-use crate::subnet::{ToPrefix, addr};
+use crate::desired::{EgressRules, LocalNode};
+use crate::subnet::ToPrefix;
 
 /// An ACL: the verdict for each prefix.
 type List = BTreeMap<Prefix, u32>;
@@ -73,24 +72,6 @@ pub(super) fn render_own_macs(
     let all = facts.interfaces.values().filter(|it| used.contains(&it.ifindex)).chain(members);
     let macs = all.map(|it| it.mac).filter(|mac| ![Mac::ZERO, uplink_mac].contains(mac));
     tables.acl.extend(macs.map(|mac| (AclKey::new(AclKey::OWN_MACS, Prefix::new(mac.link_local(), Prefix::WHOLE)), 1)));
-}
-
-/// Returns the strong host flag for a port bound to this address's interface, and adds the entry it needs. Without it,
-/// a neighbour on the public side could reach the private address.
-pub(super) fn strong_host(port: &Port, orig_dst: Addr, facts: &Facts, tables: &mut Tables) -> u16 {
-    if !port.is_strong_host && !port.bind.iter().any(|bind| matches!(bind, Bind::Interface(_))) {
-        return 0;
-    }
-    let mut known = facts.addresses.keys().chain(facts.holders.iter().map(|(ip, _)| ip));
-    let Some(ip) = known.find(|ip| addr(**ip) == orig_dst) else { return 0 };
-    let is_named = port.bind.iter().any(|bind| matches!(bind, Bind::Subnet(subnet) if subnet.contains(*ip)));
-    let takes_nothing = |ifindex| ifindex == LOOPBACK || facts.dummies.contains(&ifindex);
-    if is_named && !port.is_strong_host || facts.interfaces_with(*ip).any(takes_nothing) {
-        return 0;
-    }
-    let key = |ifindex| AclKey::new(AclKey::INTERFACE | ifindex, Subnet::host(*ip).to_prefix());
-    tables.acl.extend(facts.interfaces_with(*ip).map(|ifindex| (key(ifindex), 1)));
-    service_flag::STRONG_HOST
 }
 
 /// Allocates ACL numbers.

@@ -5,8 +5,9 @@ use mesh_common::service::{MIN_SLOT_RANGE, Service, ServiceKey, Slot};
 
 use super::super::facts::Facts;
 use super::super::tables::Tables;
-use super::acl::{AclIds, strong_host};
+use super::acl::AclIds;
 use super::backends::{SlotAllocator, backend, has_family};
+use super::port_addresses::strong_host;
 use crate::desired;
 use crate::desired::{LocalNode, Port};
 use crate::subnet::addr;

@@ -1,9 +1,14 @@
-//! The addresses at which a published port answers, and the bitmap of ports.
+//! The addresses and interfaces at which a published port answers, and the bitmap of ports.
 
 use std::net::IpAddr;
 
-use crate::desired::{Bind, LocalNode, Port};
+use mesh_common::addr::Addr;
+use mesh_common::node::LOOPBACK;
+use mesh_common::service::{AclKey, service_flag};
+
+use crate::desired::{Bind, LocalNode, Port, Subnet};
 use crate::facts::Facts;
+use crate::subnet::{ToPrefix as _, addr};
 use crate::tables::Tables;
 
 /// Adds to the ports for which the programs of `lo` look at a packet.
@@ -19,6 +24,24 @@ pub(super) fn mark_ports(ports: impl Iterator<Item = u16>, tables: &mut Tables) 
     for (index, word) in words {
         *tables.ports.entry(index).or_default() |= word;
     }
+}
+
+/// Returns the strong host flag for a port bound to this address's interface, and adds the entry it needs. Without it,
+/// a neighbour on the public side could reach the private address.
+pub(super) fn strong_host(port: &Port, orig_dst: Addr, facts: &Facts, tables: &mut Tables) -> u16 {
+    if !port.is_strong_host && !port.bind.iter().any(|bind| matches!(bind, Bind::Interface(_))) {
+        return 0;
+    }
+    let mut known = facts.addresses.keys().chain(facts.holders.iter().map(|(ip, _)| ip));
+    let Some(ip) = known.find(|ip| addr(**ip) == orig_dst) else { return 0 };
+    let is_named = port.bind.iter().any(|bind| matches!(bind, Bind::Subnet(subnet) if subnet.contains(*ip)));
+    let takes_nothing = |ifindex| ifindex == LOOPBACK || facts.dummies.contains(&ifindex);
+    if is_named && !port.is_strong_host || facts.interfaces_with(*ip).any(takes_nothing) {
+        return 0;
+    }
+    let key = |ifindex| AclKey::new(AclKey::INTERFACE | ifindex, Subnet::host(*ip).to_prefix());
+    tables.acl.extend(facts.interfaces_with(*ip).map(|ifindex| (key(ifindex), 1)));
+    service_flag::STRONG_HOST
 }
 
 impl Port {

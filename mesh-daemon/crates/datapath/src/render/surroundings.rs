@@ -7,7 +7,7 @@ use std::sync::Arc;
 use mesh_common::endpoint::Endpoint;
 use mesh_common::node::VtepKey;
 
-use super::acl::strong_host;
+use super::port_addresses::strong_host;
 use crate::desired::{Desired, EgressRules, Group, LocalNode, Member, Network, Port, Subnet};
 use crate::facts::Facts;
 use crate::subnet::addr;
