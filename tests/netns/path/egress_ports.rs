@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use harness::clients::connect_from;
 use harness::meshd::{Cluster, State, TaskSpec};
 use harness::{Netns, Plan, servers};
+use socket2::{Domain, SockRef, Socket, Type};
 
 use super::clients::LongConnection;
 use super::{TC, addresses, assert_no_drops, cluster};
@@ -36,7 +37,7 @@ fn node(forwards: bool) -> Cluster {
 fn listen(server: &Netns, at: SocketAddr) -> TcpListener {
     server.sysctl("net/core/somaxconn", "65535").unwrap();
     let listener = server.enter(|| TcpListener::bind(at)).unwrap().unwrap();
-    socket2::SockRef::from(&listener).listen(65_535).unwrap();
+    SockRef::from(&listener).listen(65_535).unwrap();
     listener
 }
 
@@ -156,7 +157,7 @@ fn the_sockets_of_the_host_work_whether_they_are_older_than_the_range_or_newer()
         let at = SocketAddr::new(ip, PORT);
         let task = cluster.tasks[0].ns.enter(|| TcpStream::connect_timeout(&at, TIMEOUT)).unwrap().unwrap();
         assert_eq!(older.ask().unwrap().peer.port(), OWN);
-        socket2::SockRef::from(&task).set_linger(Some(Duration::ZERO)).unwrap();
+        SockRef::from(&task).set_linger(Some(Duration::ZERO)).unwrap();
         drop(task);
         // The entry of the task's connection is still there.
         host.enter(|| connect_from(OWN + 1, at, TIMEOUT)).unwrap().unwrap();
@@ -171,9 +172,11 @@ fn a_socket_of_the_host_gets_its_answers_on_a_port_from_which_a_task_has_just_as
     for at in addresses(server).map(|ip| SocketAddr::new(ip, PORT)) {
         let any: IpAddr = if at.is_ipv4() { [0; 4].into() } else { [0_u16; 8].into() };
         let bind = |ns: &Netns, at: SocketAddr| {
-            let socket = ns.enter(|| UdpSocket::bind(at)).unwrap().unwrap();
+            let socket = ns.enter(|| Socket::new(Domain::for_address(at), Type::DGRAM, None)).unwrap().unwrap();
+            socket.set_reuse_address(true).unwrap();
+            socket.bind(&at.into()).unwrap();
             socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-            socket
+            UdpSocket::from(socket)
         };
         let echo = bind(&server.ns, at);
         let ask = |socket: &UdpSocket| {
@@ -181,6 +184,8 @@ fn a_socket_of_the_host_gets_its_answers_on_a_port_from_which_a_task_has_just_as
             let (_, from) = harness::uninterrupted(|| echo.recv_from(&mut [0])).unwrap();
             echo.send_to(b"!", from).unwrap();
             harness::uninterrupted(|| socket.recv(&mut [0])).unwrap();
+            // A child that another test has forked keeps a closed socket open until its exec. It must get no later answer.
+            socket.connect((at.ip(), PORT + 1)).unwrap();
             from.port()
         };
         // The task's kernel gives its next socket the same port.
