@@ -112,8 +112,10 @@ impl Registry {
 
     fn warning(&self, slot: &Slot, survey: &Survey) -> Option<String> {
         let volume = slot.volumes().find(|name| self.named(name).next().is_none())?;
-        let silent = survey.silent(self).filter(|node| slot.allows(node)).take(MAX_NAMED);
-        let causes = Vec::from_iter(silent.map(|node| format!("node {} has not answered", node.name()))).join("; ");
+        let mut silent = Vec::from_iter(survey.silent(self).filter(|node| slot.allows(node)).map(|node| node.name()));
+        silent.sort_unstable();
+        let causes = silent.iter().take(MAX_NAMED).map(|name| format!("node {name} has not answered"));
+        let causes = Vec::from_iter(causes).join("; ");
         let service = &slot.user.service;
         (!causes.is_empty()).then(|| {
             format!("WARNING: {causes}: if volume {volume} is there, service {service} may start without that data")
