@@ -8,8 +8,8 @@ use tokio::sync::mpsc;
 
 use super::MoveError;
 
-/// The size of a message with files.
-const CHUNK: usize = 256 << 10;
+/// The size of a message with files. Each host copies it into new buffers, and from 128 KiB on malloc would map fresh pages for those.
+const CHUNK: usize = 120 << 10;
 
 pub(super) struct Pipe {
     incoming: mpsc::Receiver<Bytes>,

@@ -15,8 +15,12 @@ pub(super) const MAX_STREAMS: u32 = 1024;
 /// The unread bytes of one stream. A connection's window is the sum for all of its streams (RFC 9113 section 5.2): otherwise a
 /// task's log that a client does not read would fill it, and block the node's session.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
-/// The same for unauthenticated connections.
+/// Maximum concurrent streams of an unauthenticated connection.
 pub(super) const MAX_UNAUTHENTICATED_STREAMS: u32 = 4;
+/// The largest HTTP/2 frame. Each frame costs a system call, and the default of 16 KiB with its header also needs two TLS records.
+pub(super) const MAX_FRAME_BYTES: u32 = 128 * 1024;
+/// The buffer below TLS, without which rustls would read 4 KiB with each system call.
+pub(super) const READ_BUFFER_BYTES: usize = 32 * 1024;
 
 /// Maximum connections; further ones are closed. Leaves headroom above the sessions of 5,000 nodes.
 pub(super) const MAX_CONNECTIONS: usize = 16 * 1024;

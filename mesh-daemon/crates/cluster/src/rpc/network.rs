@@ -5,9 +5,11 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 use tonic::async_trait;
+
+use super::limits::READ_BUFFER_BYTES;
 
 /// Length of the accept queue; the kernel caps it at `net.core.somaxconn`.
 const BACKLOG: u32 = 1024;
@@ -48,7 +50,7 @@ impl Network for Tcp {
         let tcp = connect_from(source, to).await?;
         tcp.set_nodelay(true)?;
         let source = tcp.local_addr()?.ip();
-        Ok((Box::new(tcp), source))
+        Ok((buffered(tcp), source))
     }
 
     async fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn Listener>> {
@@ -76,8 +78,12 @@ impl Listener for TcpListener {
         let (tcp, from) = self.accept().await?;
         // `TCP_NODELAY` only lowers latency, so a failure is harmless.
         let _ = tcp.set_nodelay(true);
-        Ok((Box::new(tcp), SocketAddr::new(from.ip().to_canonical(), from.port())))
+        Ok((buffered(tcp), SocketAddr::new(from.ip().to_canonical(), from.port())))
     }
+}
+
+fn buffered(tcp: TcpStream) -> Box<dyn Socket> {
+    Box::new(BufReader::with_capacity(READ_BUFFER_BYTES, tcp))
 }
 
 /// Connects from `source`, if the node still has that address.

@@ -20,7 +20,9 @@ use tower::util::MapRequest;
 
 use self::dial::{Dialler, ExpectedPeer};
 use self::source::Sources;
-use super::limits::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MAX_HEADERS, MAX_PEERS, MAX_STREAMS, STREAM_WINDOW_BYTES};
+use super::limits::{
+    KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MAX_FRAME_BYTES, MAX_HEADERS, MAX_PEERS, MAX_STREAMS, STREAM_WINDOW_BYTES,
+};
 use super::network::{Network, tcp};
 use super::path::{TO_LEADER, add_prefix};
 use super::status::{Code, RpcError};
@@ -183,6 +185,7 @@ impl ManagerClient {
             .keep_alive_while_idle(true)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(MAX_STREAMS * STREAM_WINDOW_BYTES)
+            .max_frame_size(MAX_FRAME_BYTES)
             .http2_max_header_list_size(MAX_HEADERS);
         Ok(Self { channel: endpoint.connect_with_connector_lazy(dialler.clone().service()), dialler, prefix: None })
     }

@@ -29,8 +29,8 @@ use tonic::service::Routes;
 
 use self::forwarding::{Destination, Forwarder};
 use super::limits::{
-    CERT_CHECK_INTERVAL, HANDSHAKE_TIMEOUT, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MAX_CONNECTIONS, MAX_HEADERS,
-    MAX_STREAMS, MAX_UNAUTHENTICATED, MAX_UNAUTHENTICATED_PER_ADDRESS, MAX_UNAUTHENTICATED_STREAMS,
+    CERT_CHECK_INTERVAL, HANDSHAKE_TIMEOUT, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MAX_CONNECTIONS, MAX_FRAME_BYTES,
+    MAX_HEADERS, MAX_STREAMS, MAX_UNAUTHENTICATED, MAX_UNAUTHENTICATED_PER_ADDRESS, MAX_UNAUTHENTICATED_STREAMS,
     STREAM_WINDOW_BYTES, UNAUTHENTICATED_TIMEOUT,
 };
 use super::network::{Listener, Socket};
@@ -213,6 +213,7 @@ impl Server {
             .max_concurrent_streams(streams)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(streams * STREAM_WINDOW_BYTES)
+            .max_frame_size(MAX_FRAME_BYTES)
             .max_header_list_size(MAX_HEADERS)
             .serve_connection(TokioIo::new(tls), TowerToHyperService::new(service));
         if let Err(error) = connection.await {
