@@ -1,6 +1,7 @@
 //! Carries out a decision: counters, header rewrites, output. Reads no table but the route of a tunnel.
 
 use mesh_common::addr::Mac;
+use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::event;
 use mesh_common::header::EthAddrs;
@@ -79,6 +80,10 @@ fn translate<P: Packet, const DNAT: bool>(
         nat::translate_port(packet, &headers.ip, end(!DNAT), u16::from_be_bytes(decision.peer_port))?;
     }
     if !P::IS_XDP && headers.is_icmp_error() {
+        // Only an error for a client on the loopback address has both ends translated.
+        if DNAT && decision.flags & flag::PEER_ADDR != 0 {
+            translate_peer_of_icmp_error(packet, headers, decision)?;
+        }
         return translate_icmp_error::<P, DNAT>(packet, headers, decision);
     }
     if decision.flags & flag::PEER_ADDR != 0 {
@@ -93,7 +98,18 @@ fn translate_icmp_error<P: Packet, const DNAT: bool>(
     headers: &Headers,
     decision: &Decision,
 ) -> Result<(), DropReason> {
-    nat::rewrite_error(packet, &headers.ip, end(DNAT), &decision.action.addr, decision.operands.port)
+    maps::count(Counter::ErrorReturned);
+    nat::rewrite_error(packet, &headers.ip, end(DNAT), &decision.action.addr, Some(decision.operands.port))
+}
+
+/// The kernel finds the client's socket by both addresses of the embedded packet.
+#[inline(never)]
+fn translate_peer_of_icmp_error<P: Packet>(
+    packet: &mut P,
+    headers: &Headers,
+    decision: &Decision,
+) -> Result<(), DropReason> {
+    nat::rewrite_error(packet, &headers.ip, End::Source, &decision.peer_addr, None)
 }
 
 #[inline(never)]

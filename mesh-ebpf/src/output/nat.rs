@@ -5,12 +5,10 @@ use core::mem::offset_of;
 
 use mesh_common::addr::Addr;
 use mesh_common::checksum;
-use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::header::{Checksum, IcmpHeader, Ipv4Header, Ipv6Header, Ports, TcpHeader, UdpHeader, proto};
 use mesh_common::parse::{ETH_LEN, Ip};
 
-use crate::kernel::maps;
 use crate::packet::frame::End;
 use crate::packet::{ChecksumDiff, Packet};
 
@@ -115,14 +113,17 @@ pub(crate) fn rewrite_error<P: Packet>(
     ip: &Ip,
     end: End,
     addr: &Addr,
-    port: [u8; 2],
+    port: Option<[u8; 2]>,
 ) -> Result<(), DropReason> {
     let (old, other) = match end {
         End::Source => (&ip.src, End::Destination),
         End::Destination => (&ip.dst, End::Source),
     };
     let addresses = checksum::address_difference(old, addr);
-    let (mut pseudo, mut segment) = (0, rewrite_port(packet, ip, other, port)?);
+    let (mut pseudo, mut segment) = (0, 0);
+    if let Some(port) = port {
+        segment = rewrite_port(packet, ip, other, port)?;
+    }
     set_ip_addr(packet, ETH_LEN, end, addr, addresses)?;
     set_ip_addr(packet, ip.embedded_at, other, addr, addresses)?;
     // The checksum of an embedded IPv4 header cancels the change, and ICMPv4 has no pseudo-header.
@@ -130,7 +131,6 @@ pub(crate) fn rewrite_error<P: Packet>(
         pseudo = addresses;
         segment += addresses;
     }
-    maps::count(Counter::ErrorReturned);
     let at = ip.embedded_at - size_of::<IcmpHeader>() + offset_of!(IcmpHeader, checksum);
     packet.fix_checksum(at, &ChecksumDiff { pseudo, segment, zero_is_none: false })
 }

@@ -1,6 +1,6 @@
 //! Real-world hosts: small path MTUs, unusual routes, bonds, VPNs, old kernels, and other programs.
 
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use harness::clients::{Ping, ask, datagrams, iperf3};
@@ -52,7 +52,7 @@ fn assert_carried(cluster: &Cluster) {
 }
 
 #[track_caller]
-fn assert_streams(from: &Netns, to: std::net::IpAddr, server: &Netns) {
+fn assert_streams(from: &Netns, to: IpAddr, server: &Netns) {
     for way in [&[][..], &["-R"]] {
         // iperf3 closes its listener after each test, and so may refuse or reset the next client.
         let _server = servers::iperf3(server, PORT).unwrap();
@@ -84,6 +84,20 @@ fn tunnels_follow_the_mtu_that_a_router_or_a_route_says() {
     ip(&cluster.bed.nodes[0].ns, "route replace 192.0.2.2 via 192.0.2.102 mtu 1350");
     until_mtu(&cluster.meshd[0], 1350);
     assert_carried(&cluster);
+}
+
+/// The task's node knows of no narrow path, and so does not clamp the MSS.
+#[test]
+fn a_process_of_the_host_learns_the_mtu_of_the_tunnel_behind_a_published_port() {
+    let mut cluster = prepare(&[]);
+    start(&mut cluster, "eth0");
+    let host = &cluster.bed.nodes[1];
+    let loopback: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+    for (to, mtu) in loopback.into_iter().chain(addresses(host)).zip([1440, 1420, 1400, 1380]) {
+        ip(&host.ns, &format!("route replace {} dev eth0 mtu {mtu}", cluster.bed.nodes[0].ip4));
+        until_mtu(&cluster.meshd[1], mtu);
+        assert_streams(&host.ns, to, &cluster.tasks[0].ns);
+    }
 }
 
 /// BGP unnumbered, RFC 8950.
