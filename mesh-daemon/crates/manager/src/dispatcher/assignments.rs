@@ -93,10 +93,32 @@ fn distinct(mut topics: Vec<Topic>) -> Vec<Topic> {
 }
 
 impl AssignmentSet {
-    /// Rebuilds all items.
+    /// Rebuilds all items. Each node then gets a complete set.
     pub(super) fn rebuild(&mut self, view: &Tables) {
         let feed = Feed::starting_at(self.feed.version.max(view.version().0) + 1);
         *self = Self { feed, ..Self::default() };
+        self.put_all(view);
+    }
+
+    /// Follows the store after missed transactions. Nodes get only the items that differ, because complete sets for all would make a
+    /// leader that has fallen behind even slower.
+    pub(super) fn catch_up(&mut self, view: &Tables) {
+        self.feed.version = (self.feed.version + 1).max(view.version().0);
+        let is_removed = |key: &ItemKey| match *key {
+            ItemKey::Network(id) => view.networks().get(id).is_none(),
+            ItemKey::Member(id) => view.nodes().get(id).is_none(),
+            ItemKey::Service(id) => view.services().get(id).is_none(),
+            ItemKey::Backend(id) | ItemKey::Task(id) => view.tasks().get(id).is_none(),
+            ItemKey::Encryption => view.cluster().is_none(),
+        };
+        for key in Vec::from_iter(self.feed.keys().filter(is_removed)) {
+            self.feed.remove(key);
+        }
+        self.draining.retain(|task, _| view.tasks().get(*task).is_some());
+        self.put_all(view);
+    }
+
+    fn put_all(&mut self, view: &Tables) {
         self.retired_networks(view);
         view.cluster().into_iter().for_each(|cluster| self.encryption(cluster));
         view.networks().iter().for_each(|network| self.network(network));

@@ -145,6 +145,11 @@ impl Feed {
         self.entries.get(&key)?.item.as_deref().map(|encoded| &encoded.item)
     }
 
+    /// The keys of all items and tombstones.
+    pub(super) fn keys(&self) -> impl Iterator<Item = ItemKey> {
+        self.entries.keys().copied()
+    }
+
     pub(super) fn topics(&self, key: ItemKey) -> &[Topic] {
         self.entries.get(&key).map_or(&[], |entry| &entry.topics)
     }

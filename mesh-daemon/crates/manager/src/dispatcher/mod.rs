@@ -389,7 +389,7 @@ impl Inner {
             WatchEvent::Resync => {
                 let view;
                 (view, *watch) = self.store.watch();
-                self.assignment_set().rebuild(&view);
+                self.assignment_set().catch_up(&view);
             }
         }
     }

@@ -87,10 +87,26 @@ fn removed_tasks_are_forgotten_once_all_nodes_know_of_their_removal() {
     assert_eq!(world.assignments(2).backends, before.backends);
 }
 
+#[test]
+fn a_leader_that_has_missed_transactions_sends_only_what_they_have_changed() {
+    let mut world = Fixture::new();
+    [1, 2].into_iter().for_each(|number| world.task(number, 1, TaskState::Running));
+    world.send_changes(node_id(2));
+    world.is_lagging = true;
+    world.write(|tx| tx.remove::<Task>(TaskId::from_u128(2)));
+    world.task(3, 1, TaskState::Running);
+    world.catch_up();
+    let changes = world.assignment_set.changes_since(node_id(2), world.known[&node_id(2)].0);
+    let backend = |number| mesh_model::assignment::ItemKey::Backend(TaskId::from_u128(number));
+    assert!(!changes.complete);
+    assert_eq!(Vec::from_iter(changes.set.iter().map(|item| item.key())), [backend(3)]);
+    assert_eq!(changes.gone, [backend(2)]);
+}
+
 proptest! {
     #[test]
     fn a_node_that_enters_and_leaves_networks_knows_what_a_new_leader_would_send_it(
-        steps in prop::collection::vec((0..4_u8, 1..4_u128, 1..7_u128, 1..3_u128), 0..40),
+        steps in prop::collection::vec((0..6_u8, 1..4_u128, 1..7_u128, 1..3_u128), 0..40),
     ) {
         let (mut world, mut tasks) = (Fixture::new(), BTreeSet::new());
         (1..4).for_each(|service| world.service(service, service, 0));
@@ -98,6 +114,8 @@ proptest! {
             match what {
                 0 => world.service(service, 1 + number % 3, usize::from(number == 6)),
                 1 => world.send_changes(node_id(node)),
+                2 => world.is_lagging = true,
+                3 => world.catch_up(),
                 _ if tasks.remove(&number) => world.write(|tx| tx.remove::<Task>(TaskId::from_u128(number))),
                 _ => {
                     tasks.insert(number);
@@ -105,6 +123,7 @@ proptest! {
                 }
             }
         }
+        world.catch_up();
         let followed = [1, 2].map(|node| world.assignments(node));
         world.assignment_set.rebuild(&world.store.view());
         prop_assert_eq!(followed, [1, 2].map(|node| world.assignments(node)));

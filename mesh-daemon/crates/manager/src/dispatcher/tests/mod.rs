@@ -57,6 +57,8 @@ struct Fixture {
     watch: mesh_store::Watch,
     assignment_set: AssignmentSet,
     known: BTreeMap<NodeId, (u64, Assignments)>,
+    /// Whether the assignment set misses the transactions.
+    is_lagging: bool,
 }
 
 impl Fixture {
@@ -67,7 +69,7 @@ impl Fixture {
         let mut assignment_set = AssignmentSet::default();
         assignment_set.rebuild(&view);
         let known = [1, 2].into_iter().map(|number| (node_id(number), Default::default())).collect();
-        let mut world = Self { runtime, store, watch, assignment_set, known };
+        let mut world = Self { runtime, store, watch, assignment_set, known, is_lagging: false };
         for number in [1, 2] {
             let mut node = Node::new(node_id(number), Role::Worker);
             node.status.state = NodeState::Ready;
@@ -80,7 +82,15 @@ impl Fixture {
         self.runtime.block_on(self.store.update(run)).unwrap();
         while let Some(watch_event) = self.watch.try_next() {
             let WatchEvent::Transaction(transaction) = watch_event else { panic!("a resync of a short test") };
-            self.assignment_set.handle_event(&transaction.view, &transaction.events);
+            if !self.is_lagging {
+                self.assignment_set.handle_event(&transaction.view, &transaction.events);
+            }
+        }
+    }
+
+    fn catch_up(&mut self) {
+        if std::mem::take(&mut self.is_lagging) {
+            self.assignment_set.catch_up(&self.store.view());
         }
     }
 
