@@ -16,13 +16,13 @@ use mesh_daemon::model::assignment::{Announcement, AssignedTask, Batch, Item, Re
 use mesh_daemon::model::clock::Clock;
 use mesh_daemon::model::cluster::Cluster;
 use mesh_daemon::model::id::{ClusterId, NodeId, ServiceId, TaskId};
-use mesh_daemon::model::meta::Annotations;
+use mesh_daemon::model::meta::{Annotations, Version};
 use mesh_daemon::model::node::{Node, Role};
 use mesh_daemon::model::service::{Service, ServiceMode, ServiceSpec};
 use mesh_daemon::model::state::TaskState;
 use mesh_daemon::runtime::fake::{FakeRuntime, Script};
 use mesh_daemon::runtime::{Container, ContainerId, Containers as _};
-use mesh_daemon::store::{Store, View};
+use mesh_daemon::store::{Local, Pending, Proposal, ProposeError, Proposer, Replica, Store, View};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -44,7 +44,8 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Row>> {
     let threads = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let before = resident()?;
     threads.block_on(async {
-        let store = Store::local(clock());
+        let replica = Replica::default();
+        let store = Store::new(replica.clone(), Arc::new(Yielding(Local::new(replica))), clock());
         let mut parts = JoinSet::new();
         let fixture = Fixture::start(&store, nodes, &mut parts).await?;
         let begun = Instant::now();
@@ -77,6 +78,23 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Row>> {
             row("one of those nodes lost -> its tasks run elsewhere, s".to_owned(), replaced.as_secs_f64(), 7.0),
         ])
     })
+}
+
+/// Lets other tasks run during each write, as Raft does. Otherwise the dispatcher would wait until the controllers have written all.
+struct Yielding(Local);
+
+impl Proposer for Yielding {
+    fn propose(&self, proposal: Proposal) -> Pending<'_, Result<Version, ProposeError>> {
+        Box::pin(async move {
+            let committed = self.0.propose(proposal).await;
+            tokio::task::yield_now().await;
+            committed
+        })
+    }
+
+    fn barrier(&self) -> Pending<'_, Result<(), ProposeError>> {
+        self.0.barrier()
+    }
 }
 
 fn clock() -> Clock {
