@@ -115,6 +115,9 @@ pub mod echo {
 /// The loopback interface: the same number in every network namespace (`LOOPBACK_IFINDEX`).
 pub const LOOPBACK: u32 = 1;
 
+/// ICMP errors can be forged, so none lowers the path to a node below the minimum MTU of IPv6.
+pub const MIN_PATH_MTU: u32 = 1280;
+
 /// Azure keeps this UDP source port for its hosts, and carries no packet from it.
 pub const UNUSABLE_PORT: u16 = 65_330;
 

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 
 use crate::fixtures::{
-    BOTH, BULK, CLIENT_MAC, Family, ROUTER, Site, Topology, V4, VIP, XDP, at, from_task, link, mac, red, uplink_mac,
-    web,
+    BOTH, BULK, CLIENT_MAC, Family, INGRESS, ROUTER, Site, Topology, V4, V6, VIP, XDP, at, from_task, link, mac, red,
+    uplink_mac, web,
 };
 
 const CLIENT: u8 = 11;
@@ -125,5 +125,18 @@ fn without_a_tunnel_it_fits_the_route_of_what_leaves() {
         let opens = tcp(&*at(&family.host(CLIENT), PORT), &*client).syn().mss(8960).macs(mac(CLIENT), ROUTER);
         let leaves = through(&[(node, from_task(0)), (node, Hook::Egress(link(0)))], opens);
         assert_eq!(options(family, 0, &leaves)[2..4], fits.to_be_bytes());
+    }
+}
+
+#[test]
+fn a_socket_to_an_ipv4_address_of_its_own_host_gets_the_mss_of_the_narrowest_tunnel() {
+    const MASQUERADED_PORT: u16 = 62_000;
+    let site = Site::new(Topology::new(V4, &[web(1, TASK)]).with_web(), 2);
+    for (family, port, expected) in [(V4, PORT, 1080_u16), (V4, MASQUERADED_PORT, 1300), (V6, PORT, 1300)] {
+        let own = family.node(0);
+        let answer = tcp(&*at(&own, 8080), &*at(&own, port)).syn().ack(2).mss(1300).macs(mac(TASK), ROUTER);
+        let arrives = through(&[(&site.nodes[0], BULK)], site.topology.tunnel((1, 0), INGRESS, answer));
+        let options = &arrives[arrives.len() - 4..];
+        assert_eq!(options[2..], expected.to_be_bytes(), "{family:?}, port {port}");
     }
 }

@@ -23,7 +23,7 @@ use crate::decision::{RejectVia, output};
 use crate::kernel::bpf::opaque;
 use crate::kernel::maps;
 use crate::lb::{self, local_delivery, substitution};
-use crate::output::{ecn, routing, vxlan};
+use crate::output::{ecn, mss, routing, vxlan};
 use crate::packet::headers::Headers;
 use crate::packet::{MARK, Packet};
 use crate::report::sightings;
@@ -314,6 +314,10 @@ fn to_client<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut PacketCon
     decision.count_departure(Counter::ReplyForwarded);
     // Local clients use the frontend's address as their own.
     if ip.dst == ip.src {
+        // Linux never lowers the path MTU of an open IPv4 socket to the address of one of its cards. A masqueraded client has another route.
+        if ip.dst.is_v4() && !config.is_snat_port(headers.transport.ports.dst) {
+            decision.mss_node = mss::NARROWEST;
+        }
         decision.send(output::TO_HOST, MARK);
         return Ok(());
     }

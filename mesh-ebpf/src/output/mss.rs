@@ -8,11 +8,15 @@ use mesh_common::drop::DropReason;
 use mesh_common::endpoint::Endpoint;
 use mesh_common::flow::is_zero;
 use mesh_common::header::{Ipv4Header, Ipv6Header, TcpHeader, TcpOption, proto, tcp_flag};
+use mesh_common::node::MIN_PATH_MTU;
 
 use super::vxlan;
 use crate::decision::{Decision, output};
 use crate::packet::headers::Headers;
 use crate::packet::{ChecksumDiff, Packet};
+
+/// The value of [`Decision::mss_node`] for the narrowest tunnel that a path can have.
+pub(crate) const NARROWEST: u32 = u32::MAX;
 
 /// Options that are examined. TCP stacks put the MSS first or nearly so.
 const OPTIONS: u32 = 6;
@@ -39,6 +43,7 @@ fn clamp_option<P: Packet>(packet: &mut P, headers: &Headers, decision: &Decisio
     let ip_len = if headers.ip.dst.is_v4() { size_of::<Ipv4Header>() } else { size_of::<Ipv6Header>() };
     let mtu = match decision.mss_node {
         Endpoint::LOCAL => u16::from_be_bytes(decision.action.port_or_mtu).into(),
+        NARROWEST => MIN_PATH_MTU - vxlan::MAX_OVERHEAD,
         node => vxlan::max_inner_len(node, headers.vni),
     };
     let fits = mtu.saturating_sub((ip_len + size_of::<TcpHeader>()) as u32);

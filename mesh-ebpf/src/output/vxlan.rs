@@ -17,7 +17,7 @@ use crate::packet::Packet;
 pub(crate) const ENCRYPT: u32 = esp::FIRST_VNI;
 
 /// More than VXLAN and ESP add over IPv6.
-const MAX_OVERHEAD: u32 = 160;
+pub(crate) const MAX_OVERHEAD: u32 = 160;
 
 /// Decides to send a frame of `len` bytes in VXLAN, and checks that the tunnel is usable and wide enough.
 #[inline(always)]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mesh_common::addr::Addr;
+use mesh_common::node::MIN_PATH_MTU;
 use tokio::time::Instant;
 
 use super::facts::Facts;
@@ -11,8 +12,6 @@ use super::subnet::addr;
 
 /// The full MTU is tried again after this (RFC 1191 section 6.3).
 const EXPIRY: Duration = Duration::from_mins(10);
-/// ICMP errors can be forged, so none lowers a path below the minimum MTU of IPv6.
-const MIN_MTU: u32 = 1280;
 
 /// The size for each VTEP, and since when.
 #[derive(Default)]
@@ -25,7 +24,7 @@ impl PathMtus {
         for (vtep, path) in &mut facts.paths {
             let key = addr(*vtep);
             path.mtu = self.0.get(&key).map_or(path.mtu, |(mtu, _)| path.mtu.min(*mtu));
-            if let Some(mtu) = reported.get(&key).map(|mtu| MIN_MTU.max(*mtu)).filter(|mtu| *mtu < path.mtu) {
+            if let Some(mtu) = reported.get(&key).map(|mtu| MIN_PATH_MTU.max(*mtu)).filter(|mtu| *mtu < path.mtu) {
                 tracing::info!(%vtep, mtu, "a router has lowered the path MTU");
                 self.0.insert(key, (mtu, now));
                 path.mtu = mtu;
