@@ -22,7 +22,7 @@ use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{AnyObject, Event, Key, Tables};
 
-use super::feed::{AssignmentChanges, Feed, Topic};
+use super::feed::{Feed, Topic};
 
 /// A leader's versions start at its term shifted left by this many bits.
 const TERM_SHIFT: u32 = 32;
@@ -386,8 +386,8 @@ impl AssignmentSet {
         self.feed.version
     }
 
-    /// The changes for a node after version `since`; everything if it is 0.
-    pub(super) fn changes_since(&self, node: NodeId, since: u64) -> AssignmentChanges {
+    #[cfg(test)]
+    pub(super) fn changes_since(&self, node: NodeId, since: u64) -> super::feed::AssignmentChanges {
         self.feed.changes_since(node, since)
     }
 }

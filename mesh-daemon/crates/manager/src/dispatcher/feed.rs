@@ -78,18 +78,20 @@ impl AssignmentChanges {
     pub(super) fn len(&self) -> usize {
         self.set.len() + self.gone.len()
     }
+}
 
-    /// Leaves out of a complete set what the node has by this digest.
-    pub(super) fn omit(&mut self, theirs: &[u64]) {
-        let buckets = theirs.len();
-        if !self.complete || !(1..=digest::MAX_BUCKETS).contains(&buckets) {
-            return;
-        }
-        let hashes = self.set.iter().map(|it| (it.key(), *it.hash.get_or_init(|| it.item.hash())));
-        let ours = digest::sums(buckets, hashes);
-        let differs = |bucket: usize| ours.get(bucket) != theirs.get(bucket);
-        self.set.retain(|it| differs(it.key().bucket(buckets)));
-        self.differing = Some((0..buckets as u16).filter(|bucket| differs(usize::from(*bucket))).collect());
+/// An item with what a digest needs of it, so that a comparison follows no pointer.
+#[derive(Debug)]
+struct HashedItem {
+    key: ItemKey,
+    hash: u64,
+    encoded: Arc<EncodedItem>,
+}
+
+impl HashedItem {
+    fn of(encoded: &Arc<EncodedItem>) -> Self {
+        let hash = *encoded.hash.get_or_init(|| encoded.item.hash());
+        Self { key: encoded.key(), hash, encoded: Arc::clone(encoded) }
     }
 }
 
@@ -131,6 +133,8 @@ pub(super) struct Feed {
     changed: BTreeSet<(u64, Topic)>,
     subscribers: HashMap<NodeId, Subscriber>,
     tombstones: usize,
+    /// The items of [`Topic::All`]. A new leader compares them with the digest of each node.
+    for_all: OnceLock<Vec<HashedItem>>,
     /// The nodes whose own tasks have changed. The dispatcher empties it.
     pub(super) touched: BTreeSet<NodeId>,
 }
@@ -190,10 +194,10 @@ impl Feed {
         }
     }
 
-    /// Notes a topic in `changed` or `touched`. Call it before changing the topic.
+    /// Notes that a topic changes. Call it before the change.
     fn touch(&mut self, topic: Topic) {
         match topic {
-            Topic::All => {}
+            Topic::All => drop(self.for_all.take()),
             Topic::Node(node) => drop(self.touched.insert(node)),
             Topic::Network(_) | Topic::Service(_) => {
                 let last = self.after(topic, 0).next_back().map_or(0, |(version, _)| version);
@@ -283,6 +287,28 @@ impl Feed {
     /// The changes for a node after version `since`; everything if it is 0.
     pub(super) fn changes_since(&self, node: NodeId, since: u64) -> AssignmentChanges {
         self.changes_in(&[Topic::All, Topic::Node(node)], node, since)
+    }
+
+    /// As [`Self::changes_since`], but a complete set lacks what the node has by its digest.
+    pub(super) fn first_changes(&self, node: NodeId, since: u64, theirs: &[u64]) -> AssignmentChanges {
+        let buckets = theirs.len();
+        if !self.is_too_old(since) || !(1..=digest::MAX_BUCKETS).contains(&buckets) {
+            return self.changes_since(node, since);
+        }
+        let is_for_all = |key| self.topics(key).contains(&Topic::All);
+        let for_all = self.for_all.get_or_init(|| {
+            let keys = self.after(Topic::All, 0).map(|(_, key)| key).filter(|key| is_for_all(*key));
+            keys.filter_map(|key| self.entries.get(&key)?.item.as_ref()).map(HashedItem::of).collect()
+        });
+        let mut changes = self.remaining_changes(node, since);
+        let others = Vec::from_iter(changes.set.iter().filter(|item| !is_for_all(item.key())).map(HashedItem::of));
+        let items = || for_all.iter().chain(&others);
+        let ours = digest::sums(buckets, items().map(|item| (item.key, item.hash)));
+        let differs = |bucket: usize| ours.get(bucket) != theirs.get(bucket);
+        let lacking = items().filter(|item| differs(item.key.bucket(buckets)));
+        changes.set = lacking.map(|item| Arc::clone(&item.encoded)).collect();
+        changes.differing = Some((0..buckets as u16).filter(|bucket| differs(usize::from(*bucket))).collect());
+        changes
     }
 
     /// The changes in these topics, and in those that the node has subscribed to.

@@ -203,8 +203,7 @@ impl Session {
         self.first_update.spawn(async move {
             let _turn = inner.encoder.lock().await;
             tokio::task::yield_now().await;
-            let mut changes = inner.assignment_set().changes_since(node, checked);
-            changes.omit(&digest);
+            let changes = inner.assignment_set().feed().first_changes(node, checked, &digest);
             Update::of(&changes, checked)
         });
     }

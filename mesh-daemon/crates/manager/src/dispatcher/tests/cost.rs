@@ -213,9 +213,8 @@ fn a_new_leader_sends_only_the_buckets_that_differ() {
         .for_each(|(state, run)| world.change(10, |task| (task.status.state, task.status.run) = (state, run)));
     let mut next = AssignmentSet::default();
     next.rebuild(&world.store.view());
-    let mut changes = next.changes_since(node_id(1), 0);
-    let whole = changes.set.len();
-    changes.omit(&offer.digest);
+    let whole = next.changes_since(node_id(1), 0).set.len();
+    let changes = next.feed().first_changes(node_id(1), 0, &offer.digest);
     let (mut batch, _) = Batch::read(&chunks::split(&changes, |item| Cow::Borrowed(item.json()))[0]).unwrap();
     let differing = batch.differing.take().unwrap();
     assert!(differing.len() == 3 && batch.set.len() < whole / 4, "{differing:?}: {} of {whole}", batch.set.len());
@@ -224,4 +223,10 @@ fn a_new_leader_sends_only_the_buckets_that_differ() {
     got.apply(batch);
     let hashes = |assignments: Assignments| Vec::from_iter(assignments.into_items().map(|item| item.hash()));
     assert_eq!(hashes(got), hashes(world.assignments(1)));
+    // The comparison follows the changes between two nodes' first updates.
+    for number in [202, 203] {
+        world.task(number, 2, TaskState::Running);
+        let current = Offer::of(world.assignments(1));
+        assert_eq!(world.assignment_set.feed().first_changes(node_id(1), 0, &current.digest).differing, Some(vec![]));
+    }
 }
