@@ -28,6 +28,9 @@ use tokio::sync::mpsc;
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(3);
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
+/// Agents decode in turn, so that heartbeats and pings pass in between. A real one has a processor of its own for those.
+static DECODING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
 /// What all agents have in common.
 #[derive(Default)]
 pub(super) struct Board {
@@ -121,21 +124,26 @@ impl Agent {
         let (up, mut sent) = mpsc::channel(64);
         up.send(AgentMessage::Hello(self.hello()?)).await?;
         let sent = futures_util::stream::poll_fn(move |context| sent.poll_recv(context));
+        let heartbeats = futures_util::stream::unfold((), |()| async {
+            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+            Some((AgentMessage::Heartbeat, ()))
+        });
+        // Without the sender, the heartbeats must end too.
+        let (_sending, ended) = tokio::sync::oneshot::channel::<()>();
+        let sent = futures_util::stream::select(sent, heartbeats).take_until(ended);
         let mut down = self.peers.to(manager, None)?.session(sent, REGISTER_TIMEOUT).await?;
-        let (mut heartbeat, mut reported) = (tokio::time::interval(HEARTBEAT_INTERVAL), HashMap::new());
+        let mut reported = HashMap::new();
         loop {
-            let message = tokio::select! {
-                message = down.next() => message.context("the session has ended")??,
-                _ = heartbeat.tick() => {
-                    up.send(AgentMessage::Heartbeat).await?;
-                    continue;
-                }
-            };
+            let message = down.next().await.context("the session has ended")??;
             if let ManagerMessage::Welcome { session, .. } = message {
                 lock(&self.board).sessions += 1;
                 self.resumed = (session.clone(), if session == self.resumed.0 { self.resumed.1 } else { 0 });
             } else if let ManagerMessage::Assignments { version, since, body } = message {
-                if self.apply(serde_json::from_slice(&body)?, since)? {
+                let turn = DECODING.lock().await;
+                tokio::task::yield_now().await;
+                let has_more = self.apply(serde_json::from_slice(&body)?, since)?;
+                drop(turn);
+                if has_more {
                     continue;
                 }
                 self.resumed.1 = version;
