@@ -93,7 +93,10 @@ async fn what_is_not_ours_is_asked_elsewhere_in_order_and_changes_are_seen_at_on
 async fn a_world_that_is_silent_gives_an_error_in_time_and_not_without_bound() {
     let mut running = JoinSet::new();
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-    let resolver = Arc::new(resolver(zone(), vec![silent.local_addr().unwrap()]));
+    let mut forwarder = Forwarder::new(vec![silent.local_addr().unwrap()]);
+    // The first query must still be waiting when a busy machine has sent the last.
+    forwarder.timeout = SHORT_TIMEOUT / 3;
+    let resolver = Arc::new(Resolver::new(zone(), forwarder, StdRng::seed_from_u64(1)));
     let (sockets, address) = sockets();
     let stop = CancellationToken::new();
     running.spawn(serve(sockets, Arc::clone(&resolver), Arc::default(), stop.clone()));
