@@ -9,8 +9,11 @@ use super::streams::{flows, inspection, usage};
 use crate::agent;
 use crate::api::{self, Api, types};
 use crate::cluster::rpc::{Code, RpcError};
+use crate::datapath::gate::HostFirewall;
 use crate::diagnosis::doctor::nodes::Report;
 use crate::model::floating::AddressProbe;
+use crate::model::https::status::{ProxyQuestion, ProxyReport};
+use crate::model::https::{HTTP_PORT, HTTPS_PORT};
 use crate::model::id::TaskId;
 use crate::model::inspection::Inspections;
 use crate::model::volume::FoundCopy;
@@ -65,6 +68,24 @@ impl Answers for NodeContext {
         Box::pin(async move {
             let copies = volume_marks::copies(&self.runtime, |name| has_prefix(name, &prefixes)).await;
             copies.map_err(|error| RpcError::new(Code::Internal, chain(&error)))
+        })
+    }
+
+    fn proxy_report(&self, question: ProxyQuestion) -> Answer<'_, ProxyReport> {
+        Box::pin(async move {
+            let mut report = self.snapshot.proxy_report(&question);
+            if question.reads_firewall && self.datapath.attach.host_firewall != HostFirewall::Ignore {
+                let shut = tokio::task::spawn_blocking(|| api::shut_ports(&[HTTP_PORT, HTTPS_PORT])).await;
+                report.closed_ports = shut.map_err(|error| RpcError::new(Code::Internal, chain(&error)))?;
+            }
+            Ok(report)
+        })
+    }
+
+    fn snippet_error(&self, snippet: String) -> Answer<'_, Option<String>> {
+        Box::pin(async move {
+            let checked = self.snapshot.snippet_error(&self.runtime, &snippet).await;
+            checked.map_err(|error| RpcError::new(Code::Unavailable, chain(&error)))
         })
     }
 

@@ -166,6 +166,7 @@ fn prometheus_reads_the_metrics_and_nothing_else_is_served_there() {
         map_usage: vec![("FLOWS", 10, 1000)],
         dns_queries: vec![("refused", 11)],
         flows: vec![(["web", "db", "tcp", "5432", "connected"].map(String::from), 12)],
+        requests: Vec::new(),
     };
     *served.cluster.counts.lock().unwrap() = counts;
     let address = served.listen_metrics().unwrap();

@@ -19,6 +19,7 @@
 //! | `peers` | what gossip and probes say about the other nodes and the tunnels to them |
 //! | `outliers` | the local tasks that refuse or stall |
 //! | `floating` | the floating addresses |
+//! | `https` | the configuration and the access log of the proxy for sites |
 //! | `snapshot` | the status that the components publish for each other and for the rest of the node |
 
 mod assignments;
@@ -26,6 +27,7 @@ mod container;
 mod datapath;
 mod desired;
 mod floating;
+mod https;
 mod ledger;
 mod lifecycle;
 mod network;
@@ -71,6 +73,7 @@ use self::datapath::applied_version::AppliedVersion;
 use self::desired::status::publish_desired;
 use self::desired::{Derivation, NodeFacts};
 use self::floating::{Eligibility, Floating};
+use self::https::plan::Knowledge;
 use self::network::dns::TaskDns;
 use self::network::veth::VethManager;
 use self::network::{bridge_network, mtu, task_network, veth};
@@ -92,6 +95,7 @@ pub use self::datapath::status::MapUsage;
 pub use self::desired::{Host, Publishing, REASON_MAP_FULL, REASON_RESERVED};
 pub use self::floating::status::{AddressStatus, HolderStatus};
 pub use self::floating::{FloatingConfig, survey};
+pub use self::https::CaddyError;
 pub use self::lifecycle::restart::record_stop;
 pub use self::network::veth::{VethError, remove_links};
 pub use self::session::managers::Managers;
@@ -236,6 +240,7 @@ impl Agent {
                 let (now, omitted) = derivation.follow(&assignments, &facts, &linked, &gossip_state, running.version);
                 publish_desired(&snapshot.desired.writer(), facts.stages, omitted, &gossip_state, &assignments);
                 set_if_changed(&wanted, Some(Arc::new(now)));
+                Knowledge::publish(&snapshot.proxy_knowledge.writer(), &assignments, gossip_state, running.version);
             }
             tokio::select! {
                 count = incoming.recv_many(&mut inbox, SESSION_QUEUE) => match count {
@@ -405,6 +410,7 @@ fn session(
         announcement: config.announcement.clone(),
         reporter,
         applied: driver.applied.subscribe(),
+        proxies: config.snapshot.proxies.subscribe(),
         leader,
         status: config.snapshot.session.writer(),
         assignments: config.snapshot.assignments.subscribe(),

@@ -8,6 +8,7 @@ wire! {
     /// `Done` counts the tasks of the present spec that serve or have done their work. `Error` and `TaskID` are of the task that tells
     /// best what goes wrong. `LastCrash` is the ID of the last task that has ended unasked, and `ShortLife` the milliseconds that a recent
     /// one has lived. `IsFlawless`: each task of the present spec runs, or was told to stop. `IsBusy`: a task has a process.
+    /// `Notices` tell what its sites lack although it has converged, such as a certificate.
     Condition {
         state "State": ServiceState,
         reason "Reason": ServiceReason,
@@ -21,6 +22,7 @@ wire! {
         short_life_ms "ShortLife"?: u64,
         is_flawless "IsFlawless"?: bool,
         is_busy "IsBusy"?: bool,
+        notices "Notices"?: Vec<String>,
     }
 }
 
@@ -76,6 +78,9 @@ pub enum ServiceReason {
     RunFailed,
     Overdue,
     UpdatePaused,
+    SiteStarting,
+    SiteDown,
+    ServerErrors,
     NoQuorum,
     #[default]
     #[serde(other)]

@@ -52,6 +52,7 @@ pub use crate::audit::AuditLog;
 pub use crate::backend::*;
 pub use crate::http::error::{Error, runtime_error};
 pub use crate::http::version::{Version, VersionError};
+pub use crate::import::firewall::shut_ports;
 pub use crate::import::host::ask_host;
 pub use crate::server::access::Access;
 pub use crate::server::listener::{

@@ -39,6 +39,7 @@ mod registry;
 mod replica_load;
 mod service;
 mod shlex;
+mod site;
 mod stack;
 mod stdcopy;
 mod swarm;
@@ -131,6 +132,9 @@ enum Command<D: Subcommand> {
     /// Manage floating addresses, which keep answering when a node fails.
     #[command(subcommand)]
     Address(floating::Command),
+    /// Show the sites that the label mesh.https serves.
+    #[command(subcommand)]
+    Site(site::Command),
     /// Manage firewall rules for published ports.
     #[command(subcommand)]
     Firewall(firewall::Command),
@@ -221,6 +225,7 @@ pub fn main<D: Diagnostics>() -> Result<()> {
         Command::Image(command) => image::run(&client()?, command),
         Command::Volume(command) => volume::run(&client()?, command),
         Command::Address(command) => floating::run(&client()?, command),
+        Command::Site(command) => site::run(&client()?, command),
         Command::Firewall(command) => firewall::run(&client()?, command),
         Command::Ps(args) => container::run(&client()?, &args),
         Command::Stop(stop) => container::stop(&client()?, &stop),

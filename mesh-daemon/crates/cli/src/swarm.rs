@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 use clap::{Subcommand, ValueEnum};
+use mesh_model::https::{ACME_DIRECTORY_LABEL, PROXY_IMAGE_LABEL};
 
 use super::client::{Client, escape};
 use super::columns::{Listing, json, line, lines};
@@ -234,6 +235,12 @@ pub(super) struct Settings {
     /// Send bulk TCP between nodes as plain TCP where cards cannot segment VXLAN (default: between private addresses).
     #[arg(long, num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     tunnel_tso: Option<bool>,
+    /// Image of Caddy that serves the label mesh.https (empty: the default).
+    #[arg(long, value_name = "IMAGE")]
+    proxy_image: Option<String>,
+    /// ACME directory of the authority that issues certificates for sites (empty: that of Let's Encrypt).
+    #[arg(long, value_name = "URL")]
+    acme_directory: Option<String>,
 }
 
 impl Settings {
@@ -249,6 +256,8 @@ impl Settings {
             .extend(self.rehearsal.map(|is_on| (mesh_model::cluster::REHEARSAL_LABEL.to_owned(), is_on.to_string())));
         spec.labels.extend(self.esp_udp_port.map(|port| ("mesh.esp-udp-port".to_owned(), port.to_string())));
         spec.labels.extend(self.tunnel_tso.map(|is_on| ("mesh.tunnel-tso".to_owned(), is_on.to_string())));
+        spec.labels.extend(self.proxy_image.clone().map(|image| (PROXY_IMAGE_LABEL.to_owned(), image)));
+        spec.labels.extend(self.acme_directory.clone().map(|url| (ACME_DIRECTORY_LABEL.to_owned(), url)));
         set(&mut spec.dispatcher.heartbeat_period, self.dispatcher_heartbeat);
         set(&mut spec.raft.snapshot_interval, self.snapshot_interval);
         set(&mut spec.raft.keep_old_snapshots, self.max_snapshots.map(Some));

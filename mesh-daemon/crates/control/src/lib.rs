@@ -8,6 +8,7 @@ pub mod convert;
 pub mod deployments;
 mod error;
 mod find_object;
+pub mod https;
 pub mod ignored;
 pub mod import;
 pub mod pushed_images;

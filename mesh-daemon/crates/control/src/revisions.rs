@@ -1,6 +1,7 @@
 //! The revisions of a stack: the specs of its past deployments, and how each has ended.
 
 use mesh_deployment::planner::{FAILED, SUBMITTED, SUCCEEDED, UNFINISHED};
+use mesh_model::https::SECRET_LABELS;
 use mesh_model::id::RevisionId;
 use mesh_model::meta::Meta;
 use mesh_model::pushed_image::pinned_digest;
@@ -30,6 +31,8 @@ pub fn append(tx: &mut Tx, id: RevisionId, stack: &str, sent: &types::Revision) 
     let containers = || sent.services.iter().filter_map(|spec| spec.task_template.container_spec.as_ref());
     let secrets = containers().flat_map(|container| &container.secrets).map(|secret| secret.secret_id.clone());
     let configs = containers().flat_map(|container| &container.configs).map(|config| config.config_id.clone());
+    let named = sent.services.iter().flat_map(|spec| SECRET_LABELS.map(|label| spec.labels.get(label))).flatten();
+    let of_sites = named.filter_map(|name| tx.secrets().named(name)).map(|secret| secret.id.to_string());
     let revision = Revision {
         id,
         meta: Meta::default(),
@@ -40,7 +43,7 @@ pub fn append(tx: &mut Tx, id: RevisionId, stack: &str, sent: &types::Revision) 
         outcome: outcome(&sent.outcome)?,
         specs,
         images: containers().filter_map(|container| pinned_digest(&container.image)).map(str::to_owned).collect(),
-        payloads: secrets.chain(configs).collect(),
+        payloads: secrets.chain(configs).chain(of_sites).collect(),
     };
     let created = summary(&revision);
     tx.create(revision)?;

@@ -1,5 +1,6 @@
 //! What deployments ask about the spec of a service.
 
+use mesh_model::https;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -36,6 +37,30 @@ pub fn is_rolled_back(service: &Service) -> bool {
 pub fn published(service: &ServiceSpec) -> impl Iterator<Item = &PortConfig> {
     let ports = service.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports);
     ports.filter(|port| port.published_port != 0)
+}
+
+/// Its sites, each as `HOST[/PREFIX]`.
+pub(crate) fn site_names(service: &ServiceSpec) -> impl Iterator<Item = String> + use<> {
+    https::sites(&service.labels).into_iter().map(|site| site.name())
+}
+
+/// Whether the proxy for sites needs a port.
+pub(crate) fn is_web_port(port: u32) -> bool {
+    [https::HTTP_PORT, https::HTTPS_PORT].map(u32::from).contains(&port)
+}
+
+/// The spec without the sites that are `taken`. None if it has none of them.
+pub(crate) fn without_sites(service: &ServiceSpec, is_taken: impl Fn(&str) -> bool) -> Option<ServiceSpec> {
+    let (taken, kept): (Vec<_>, Vec<_>) =
+        https::sites(&service.labels).into_iter().partition(|site| is_taken(&site.name()));
+    let mut spec = (!taken.is_empty()).then(|| service.clone())?;
+    let kept = Vec::from_iter(kept.iter().map(|site| format!("{}:{}", site.name(), site.port)));
+    if kept.is_empty() {
+        spec.labels.retain(|label, _| !label.starts_with(https::SITES_LABEL));
+    } else {
+        spec.labels.insert(https::SITES_LABEL.to_owned(), kept.join(","));
+    }
+    Some(spec)
 }
 
 /// As `80/tcp`.

@@ -203,6 +203,11 @@ impl<'a> Examined<'a> {
                     self.finding(found, "keep its program in the foreground; a task that is meant to end can be a job"),
                 )
             }
+            ServiceReason::SiteDown => Some(self.finding(format!("{name}: {}", self.condition.error), "")),
+            ServiceReason::ServerErrors => Some(self.finding(
+                format!("{name}: {}", self.condition.error),
+                format!("see `meshctl service logs {name}`; `meshctl service rollback {name}` takes the update back"),
+            )),
             ServiceReason::RunFailed | ServiceReason::Overdue => self.schedule(witness),
             ServiceReason::BetweenRuns if self.service.schedule_status.is_some() => None,
             _ if self.has_no_node(|_| true) => {
@@ -220,6 +225,7 @@ impl<'a> Examined<'a> {
             }),
             ServiceReason::Starting
             | ServiceReason::Updating
+            | ServiceReason::SiteStarting
             | ServiceReason::UpdatePaused
             | ServiceReason::NoEligibleNode
             | ServiceReason::LostAllNodes

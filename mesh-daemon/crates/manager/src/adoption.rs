@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use mesh_model::assignment::Inventory;
 use mesh_model::container::ContainerSpec;
+use mesh_model::https::PROXY_NETWORK_ID;
 use mesh_model::id::{NodeId, ServiceId};
 use mesh_model::node::{Availability, Node};
 use mesh_model::service::{Endpoint, Port, Service};
@@ -215,7 +216,12 @@ fn attachments(view: &Tables, service: &Service, offered: &Task) -> Option<Vec<N
         let (aliases, driver_options) = match service.spec.networks().iter().find(|it| it.network_id == has.network_id)
         {
             Some(wanted) => (wanted.aliases.clone(), wanted.driver_options.clone()),
-            None if service.publishes() && view.networks().get(has.network_id)?.spec.ingress => Default::default(),
+            None if service.needs_proxy_network() && has.network_id == PROXY_NETWORK_ID => Default::default(),
+            None if (service.publishes() || service.needs_proxy_network())
+                && view.networks().get(has.network_id)?.spec.ingress =>
+            {
+                Default::default()
+            }
             None => return None,
         };
         Some(NetworkAttachment { aliases, driver_options, link: None, ..has.clone() })

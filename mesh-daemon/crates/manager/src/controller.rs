@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use mesh_model::cluster::Cluster;
+use mesh_model::https::PROXY_NETWORK_ID;
 use mesh_model::id::{NodeId, ServiceId, TaskId};
 use mesh_model::network::Network;
 use mesh_model::node::NodeState;
@@ -121,6 +122,7 @@ impl Controllers {
             AnyObject::Cluster(_) if self.allocator.is_none() => self.resync(view),
             AnyObject::Cluster(_)
             | AnyObject::Secret(_)
+            | AnyObject::Certificate(_)
             | AnyObject::Config(_)
             | AnyObject::PushedImage(_)
             | AnyObject::Revision(_)
@@ -385,9 +387,9 @@ fn wait(task: &Task, reason: Option<Reason>, pass: &mut Pass) {
     }
 }
 
-/// The services that are in a network, or have a task there. Any may need the ingress network without naming it.
+/// The services that are in a network, or have a task there. Any may need the ingress network or that of the proxies without naming it.
 fn users(view: &Tables, network: &Network) -> Vec<ServiceId> {
-    if network.spec.ingress {
+    if network.spec.ingress || network.id == PROXY_NETWORK_ID {
         return view.services().iter().map(|service| service.id).collect();
     }
     let of_tasks = view.tasks().by_key(Key::Network(network.id)).filter_map(|task| task.service_id);

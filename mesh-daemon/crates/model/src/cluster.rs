@@ -397,6 +397,9 @@ pub struct Cluster {
     /// The time of the last recovery elsewhere for which this swarm has drained its nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fenced_for: Option<Timestamp>,
+    /// The keys for the certificates of sites, from the first site on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub https_keys: Option<super::https::certificate::HttpsKeys>,
 }
 
 /// A restore, or a `--force-new-cluster`.
@@ -444,6 +447,7 @@ impl Cluster {
             recovery: None,
             import: None,
             fenced_for: None,
+            https_keys: None,
             firewall: Rules::new(),
             egress_firewall: Rules::new(),
         }

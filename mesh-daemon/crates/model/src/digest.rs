@@ -46,6 +46,7 @@ impl ItemKey {
             Self::Member(id) => id.to_u128(),
             Self::Service(id) => id.to_u128(),
             Self::Backend(id) | Self::Task(id) => id.to_u128(),
+            Self::Certificate(id) => id.to_u128(),
             Self::Encryption => 0,
         };
         id.checked_rem(buckets as u128).unwrap_or(0) as usize
@@ -67,12 +68,13 @@ impl Item {
 impl Assignments {
     /// All its items.
     pub fn into_items(self) -> impl Iterator<Item = Item> {
-        let Self { networks, members, services, backends, tasks, encryption } = self;
+        let Self { networks, members, services, backends, tasks, certificates, encryption } = self;
         (networks.into_iter().map(|(_, item)| item).map(Box::new).map(Item::Network))
             .chain(members.into_iter().map(|(_, item)| item).map(Item::Member))
             .chain(services.into_iter().map(|(_, item)| item).map(Box::new).map(Item::Service))
             .chain(backends.into_iter().map(|(_, item)| item).map(Item::Backend))
             .chain(tasks.into_iter().map(|(_, item)| item).map(Box::new).map(Item::Task))
+            .chain(certificates.into_iter().map(|(_, item)| item).map(Item::Certificate))
             .chain(encryption.map(Item::Encryption))
     }
 }

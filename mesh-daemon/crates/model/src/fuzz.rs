@@ -6,6 +6,7 @@ use mesh_fuzz::Target;
 use super::constraint::Constraint;
 use super::container::ContainerSpec;
 use super::extension;
+use super::https;
 use super::id::TaskId;
 use super::node::NodeDescription;
 use super::schedule::{SCHEDULE_LABEL, Schedule, TIMEOUT_LABEL, ZONE_LABEL};
@@ -118,6 +119,30 @@ fn container_label() {
         assert!(read.loopback_ports.iter().all(|port| port.host_ip.is_some_and(|address| address.is_loopback())));
         for path in read.devices.iter().flat_map(|device| [&device.source, &device.target]) {
             assert!(path.starts_with('/') && path.split('/').all(|part| part != ".."), "{path}");
+        }
+    });
+}
+
+/// A list of sites that is accepted has nothing that Caddy would read as a placeholder or a pattern, and reads the same when it is written anew.
+#[test]
+fn sites() {
+    Target::new(["shop.example.com:8000, *.a.test/api/v1/:80\r\nLocalhost.:1"]).run_text(|text| {
+        let parse = |list: &str| https::parse(&[(https::SITES_LABEL.to_owned(), list.to_owned())].into());
+        let Ok(sites) = parse(text) else { return };
+        assert!(sites.iter().all(|site| !site.name().trim_start_matches("*.").contains(['{', '*', '%', '?', '\\'])));
+        let written = Vec::from_iter(sites.iter().map(|site| format!("{}:{}", site.name(), site.port)));
+        assert_eq!(parse(&written.join(",")), Ok(sites));
+    });
+}
+
+/// A snippet that is accepted has closed its blocks, so whatever follows it is a directive.
+#[test]
+fn snippet() {
+    let seeds =
+        ["@a {\n not path `/b`\n}\nroute @a { # c\n respond \"d \\\" }\" 200\n}", "basic_auth {\r\n\tbob hash\r\n}"];
+    Target::new(seeds).run_text(|text| {
+        if https::snippet::check(text).is_ok() {
+            assert!(https::snippet::check(&format!("{text}\nfile_server")).is_err());
         }
     });
 }

@@ -109,6 +109,8 @@ ids! {
     VolumeId;
     /// The id of a move of volumes.
     VolumeMoveId;
+    /// The id of the certificate of a host name.
+    CertificateId;
 }
 
 impl TaskId {

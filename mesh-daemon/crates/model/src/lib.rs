@@ -10,6 +10,7 @@
 //! - [`constraint`]: placement constraints; [`signal`]: signal names; `template`: templates in specs
 //! - [`history`]: what the orchestrator remembers; [`home`], [`volume`], [`volume_move`]: where slots keep their data; [`autoscale`]: counts that follow the load
 //! - [`standalone`]: containers from `docker run`
+//! - [`https`]: sites, their proxy and their certificates
 //! - [`node`], [`network`], [`payload`] (secrets and configs), [`cluster`]
 //! - [`pushed_image`]: images that the managers keep; [`deployment`], [`revision`]: present and past deployments of stacks
 //! - [`assignment`]: the state sent to nodes
@@ -74,6 +75,7 @@ mod fuzz;
 pub mod history;
 pub mod home;
 pub mod host_names;
+pub mod https;
 pub mod id;
 pub mod import;
 pub mod inspection;

@@ -11,6 +11,8 @@ use super::autoscale::{Policy, Step};
 pub use super::endpoint::FormerTarget;
 pub use super::endpoint::{Endpoint, EndpointMode, EndpointSpec, Port, Protocol, PublishMode, Vip};
 use super::history::{Move, Rollout};
+use super::https;
+use super::https::status::{BadRelease, SiteStatus};
 use super::id::{NetworkId, ServiceId};
 use super::meta::{Annotations, Labels, Meta, Version};
 use super::schedule::ScheduleStatus;
@@ -140,7 +142,14 @@ impl ServiceSpec {
         !self.endpoint.ports.is_empty()
             || !self.task.container.extensions.loopback_ports.is_empty()
             || is_behind_traefik(labels)
+            || self.has_sites()
             || labels.keys().any(is_of_caddy)
+    }
+
+    /// Whether the swarm's proxy sends it clients.
+    #[must_use]
+    pub fn has_sites(&self) -> bool {
+        https::has_sites(&self.annotations.labels)
     }
 
     /// Its policy, if it is autoscaled.
@@ -415,6 +424,9 @@ pub struct Service {
     /// Set while it is a job whose last change was only of mesh's labels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_run: Option<KeptRun>,
+    /// Set once the leader has asked the proxies about its sites.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site_status: Option<SiteStatus>,
 }
 
 /// The run that a job keeps through a change of its labels.
@@ -451,6 +463,7 @@ impl Service {
             volume_group: None,
             has_served: false,
             kept_run: None,
+            site_status: None,
         }
     }
 
@@ -488,6 +501,20 @@ impl Service {
     pub fn update_config(&self) -> UpdateConfig {
         let is_rollback = self.update_status.as_ref().is_some_and(|it| it.state == UpdateState::RollbackStarted);
         if is_rollback { self.spec.rollback() } else { self.spec.update() }
+    }
+
+    /// Whether its tasks get a link into the [proxies' network](https::PROXY_NETWORK_ID).
+    #[must_use]
+    pub fn needs_proxy_network(&self) -> bool {
+        self.id == https::PROXY_ID || self.spec.has_sites()
+    }
+
+    /// The evidence against its last update, if there is any.
+    #[must_use]
+    pub fn bad_release(&self) -> Option<BadRelease> {
+        let update = self.update_status.as_ref().filter(|_| self.spec.has_sites())?;
+        let is_release = matches!(update.state, UpdateState::Updating | UpdateState::Paused | UpdateState::Completed);
+        self.site_status.as_ref()?.bad_release.filter(|found| is_release && Some(found.update) == update.started_at)
     }
 
     /// Whether it has ingress-mode ports.

@@ -297,6 +297,15 @@ impl Task {
         }
     }
 
+    /// Its networks without that of the proxies, which comes last. Only those have names, and clients that the swarm does not steer.
+    #[must_use]
+    pub fn own_networks(&self) -> &[NetworkAttachment] {
+        match self.networks.split_last() {
+            Some((last, others)) if last.network_id == super::https::PROXY_NETWORK_ID => others,
+            Some(_) | None => &self.networks,
+        }
+    }
+
     /// The ports of its node that it asks for.
     pub fn host_ports(&self) -> impl Iterator<Item = &Port> {
         let published = self.endpoint.iter().flat_map(|endpoint| &endpoint.ports);

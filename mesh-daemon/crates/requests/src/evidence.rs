@@ -89,7 +89,7 @@ impl Nodes {
 }
 
 /// Asks the nodes that are not down. An error says why a node has no answer.
-async fn ask_each<T, F: Future<Output = Result<T, RpcError>>>(
+pub(crate) async fn ask_each<T, F: Future<Output = Result<T, RpcError>>>(
     nodes: Vec<Arc<Node>>,
     ask: impl Fn(NodeId) -> F,
 ) -> Vec<(Arc<Node>, Result<T, String>)> {

@@ -6,6 +6,7 @@
 mod channel;
 mod evidence;
 pub mod logs;
+mod proxies;
 mod questions;
 #[cfg(test)]
 mod tests;

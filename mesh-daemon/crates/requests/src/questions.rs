@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use mesh_cluster::rpc::{Code, RpcError};
 use mesh_diagnosis::doctor::nodes::Report;
 use mesh_model::floating::AddressProbe;
+use mesh_model::https::status::{ProxyQuestion, ProxyReport};
 use mesh_model::id::{NodeId, TaskId};
 use mesh_model::inspection::Inspections;
 use mesh_model::volume::FoundCopy;
@@ -76,6 +77,10 @@ questions! {
     Volumes: fn volumes() -> Vec<types::Volume>, within Duration::from_secs(15);
     /// The node's copies of the volumes whose names [have](crate::has_prefix) one of these prefixes.
     Copies: fn copies(prefixes: Vec<String>) -> Vec<FoundCopy>, within Duration::from_secs(6);
+    /// What the node's proxies have loaded, and the requests that they have passed on.
+    Proxy: fn proxy_report(question: ProxyQuestion) -> ProxyReport, within Duration::from_secs(4);
+    /// Why the node's proxy would refuse a snippet.
+    Snippet: fn snippet_error(snippet: String) -> Option<String>, within Duration::from_secs(10);
     /// The host takes a step of an import. The copy of an image takes as long as it takes.
     ImportStep: fn import_step(step: types::HostStep) -> Result<types::HostAnswer, Refusal>, within Duration::MAX;
     /// The host calls its Docker Engine for an import.

@@ -24,6 +24,7 @@ mod proposer;
 mod replica;
 pub mod retention;
 mod retry;
+mod sites;
 mod snapshot;
 mod state;
 mod table;
@@ -38,6 +39,7 @@ use std::sync::Arc;
 use mesh_model::clock::Clock;
 use mesh_model::meta::Version;
 
+pub use self::sites::{are_sites_served, site_fingerprint};
 pub use change::{Change, Proposal};
 pub use error::{Error, Rejection};
 pub use lineage::Lineage;

@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use mesh_model::cluster::Cluster;
 use mesh_model::deployment::{Deployment, DeploymentPart};
+use mesh_model::https::certificate::Certificate;
 use mesh_model::id::{
-    ClusterId, ConfigId, DeploymentId, DeploymentPartId, ImportGroupId, NetworkId, NodeId, PushedImageId, RevisionId,
-    SecretId, ServiceId, TaskId, VolumeId, VolumeMoveId,
+    CertificateId, ClusterId, ConfigId, DeploymentId, DeploymentPartId, ImportGroupId, NetworkId, NodeId,
+    PushedImageId, RevisionId, SecretId, ServiceId, TaskId, VolumeId, VolumeMoveId,
 };
 use mesh_model::import::ImportGroup;
 use mesh_model::meta::Meta;
@@ -46,6 +47,7 @@ macro_rules! for_each_kind {
             Volume, Volume, VolumeId, "volume", volumes;
             VolumeMove, VolumeMove, VolumeMoveId, "move of volumes", volume_moves;
             ImportGroup, ImportGroup, ImportGroupId, "group of an import", import_groups;
+            Certificate, Certificate, CertificateId, "certificate", certificates;
         }
     };
 }
@@ -76,6 +78,8 @@ pub enum Key {
     Refused,
     /// A node that is a manager.
     Manager,
+    /// A service with sites.
+    Site,
 }
 
 impl Key {
@@ -277,6 +281,7 @@ objects! {
     Volume, VolumeId, volumes, unique: false, name: |it| &it.source, keys: used_by_volume;
     VolumeMove, VolumeMoveId, volume_moves, unique: false, name: |_| "", keys: |_| Vec::new();
     ImportGroup, ImportGroupId, import_groups, unique: true, name: |it| &it.name, keys: |_| Vec::new();
+    Certificate, CertificateId, certificates, unique: false, name: |it| it.host.as_str(), keys: |_| Vec::new();
     Revision, RevisionId, revisions, unique: true, name: |it| &it.name, keys: |_| Vec::new();
 }
 
@@ -285,6 +290,7 @@ fn service_keys(service: &Service) -> Vec<Key> {
     keys.extend(service.spec.networks.iter().map(|network| Key::Network(network.network_id)));
     keys.extend(service.spec.mode.is_global().then_some(Key::Global));
     keys.extend((!service.allocation_error.is_empty()).then_some(Key::Refused));
+    keys.extend(service.spec.has_sites().then_some(Key::Site));
     keys
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use mesh_model::cluster::Cluster;
 use mesh_model::deployment::{Deployment, DeploymentPart};
+use mesh_model::https::certificate::Certificate;
 use mesh_model::import::ImportGroup;
 use mesh_model::meta::{Meta, Version};
 use mesh_model::network::Network;

@@ -60,7 +60,10 @@ pub fn is_current(view: &Tables, service: &Service, task: &Task) -> bool {
     let is_internal =
         !wanted_networks.is_empty() && !wanted_networks.iter().any(|network| leads_out(network.network_id));
     let is_reached = if service.publishes() { has_egress } else { !(is_internal && has_egress) };
-    same && placed && is_reached && has.is_none_or(|has| has == host_ports(&service.spec.endpoint.ports))
+    let is_proxied = task.networks.is_empty() && task.status.state == TaskState::New
+        || task.own_networks().len() < task.networks.len()
+        || !service.needs_proxy_network();
+    same && placed && is_reached && is_proxied && has.is_none_or(|has| has == host_ports(&service.spec.endpoint.ports))
 }
 
 /// Whether a node meets the constraints of a service.

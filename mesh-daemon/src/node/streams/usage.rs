@@ -13,6 +13,7 @@ use crate::datapath::Pins;
 use crate::datapath::maps::{Maps, MapsError};
 use crate::datapath::responses::{self, ResponseMap};
 use crate::model::ailment::Sickness;
+use crate::model::https::status::{ProxyQuestion, ReplicaRequests};
 use crate::model::id::TaskId;
 use crate::model::task::Task;
 
@@ -54,6 +55,12 @@ pub(crate) fn all(pins: &Pins, snapshot: &AgentSnapshot, now: jiff::Timestamp) -
     let names = snapshot.service_names();
     let named = |(id, counts): (String, ServiceCounts)| Some((names.get(&id.parse().ok()?)?.clone(), counts));
     let flows = maps.flow_usage()?;
+    let replicas = snapshot.proxy_report(&ProxyQuestion::default()).replicas;
+    let of_replica = |replica: ReplicaRequests| {
+        // The name of the task, as the other metrics have it.
+        let task = replica.task.map(|id| format!("{}.{id}", replica.name)).unwrap_or_default();
+        Some(([names.get(&replica.service)?.clone(), task], replica.total))
+    };
     Ok(Counts {
         drops: maps.drops()?.into_iter().map(|(reason, count)| (reason.name(), count)).collect(),
         counters: maps.counters()?.into_iter().map(|(counter, count)| (counter.name(), count)).collect(),
@@ -61,6 +68,7 @@ pub(crate) fn all(pins: &Pins, snapshot: &AgentSnapshot, now: jiff::Timestamp) -
         flows: super::flows::series(snapshot, now),
         map_usage: snapshot.map_usage().into_iter().chain([flows]).collect(),
         dns_queries: snapshot.dns_queries().by_outcome().into(),
+        requests: replicas.into_iter().filter_map(of_replica).collect(),
     })
 }
 

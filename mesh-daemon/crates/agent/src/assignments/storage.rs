@@ -1,6 +1,6 @@
 //! Saves the assignments, so that tasks and the data path survive a restart without managers.
 //!
-//! Secrets, configs and registry credentials are not saved: running tasks do not need them, and new tasks wait for a manager.
+//! Secrets, configs, registry credentials and the keys of sites are not saved: running tasks do not need them, and new tasks wait for a manager.
 //!
 //! A change is appended to the file as a [`Batch`]. One of backends alone is not synced: every node hears of each task of a published service,
 //! and after a loss of power the backends are outdated anyway.
@@ -37,11 +37,14 @@ pub fn load(path: &Path) -> Result<Assignments, ReadError> {
     Ok(without_credentials(assignments))
 }
 
-/// Strips registry credentials.
+/// Strips registry credentials, and the keys of certificates.
 fn without_credentials(mut assignments: Assignments) -> Assignments {
     let tasks = assignments.tasks.iter().filter(|(_, assigned)| assigned.task.spec.registry_auth.is_some());
     for id in Vec::from_iter(tasks.map(|(id, _)| *id)) {
         assignments.tasks.get_mut(&id).into_iter().for_each(|assigned| assigned.task.spec.registry_auth = None);
+    }
+    for id in Vec::from_iter(assignments.certificates.keys().copied()) {
+        assignments.certificates.get_mut(&id).into_iter().for_each(|certificate| certificate.key.0.clear());
     }
     assignments
 }

@@ -80,7 +80,7 @@ pub(super) fn container(
     // A program that connects to its own name must reach a server that listens on 0.0.0.0.
     let own = own.iter().filter(|cidr| cidr.address.is_ipv4());
     let addresses: Vec<IpAddr> =
-        task.networks.iter().flat_map(|network| &network.addresses).chain(own).map(|cidr| cidr.address).collect();
+        task.own_networks().iter().flat_map(|network| &network.addresses).chain(own).map(|cidr| cidr.address).collect();
     // A task with a network uses the embedded resolver, which forwards to the servers of the spec.
     let nameservers = if addresses.is_empty() && task.options.bridge == Bridge::Fallback {
         custom_nameservers(&spec)

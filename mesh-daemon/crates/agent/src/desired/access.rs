@@ -1,4 +1,6 @@
 //! Names the endpoints by their services and containers, and gives them the rules of their labels.
+//!
+//! In the proxies' network only the proxy opens connections, whatever the labels say.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,6 +10,7 @@ use mesh_datapath::desired::Endpoint;
 use mesh_datapath::desired::access::{Access, Publisher, Sleeper, Workload};
 use mesh_model::assignment::{Assignments, Backend, ServiceEndpoint};
 use mesh_model::autoscale::Policy;
+use mesh_model::https::{PROXY_NAME, PROXY_NETWORK_ID};
 use mesh_model::id::{NetworkId, ServiceId, TaskId};
 use mesh_model::meta::Labels;
 use mesh_model::service::{Port, PublishMode};
@@ -26,7 +29,10 @@ pub(super) fn access(assignments: &Assignments, services: &[(ServiceId, NetworkI
     let workload = |name: &str, labels: &Labels, network: &str| Workload {
         name: name.to_owned(),
         network: network.to_owned(),
-        rule: AccessRule::in_network(labels, labels_of(network).unwrap_or(&NO_LABELS)),
+        rule: match network.parse() {
+            Ok(PROXY_NETWORK_ID) => Some(AccessRule { sources: [PROXY_NAME.to_owned()].into(), is_audit: false }),
+            Ok(_) | Err(_) => AccessRule::in_network(labels, labels_of(network).unwrap_or(&NO_LABELS)),
+        },
         ..Workload::default()
     };
     let mut workloads = BTreeMap::new();

@@ -60,7 +60,7 @@ impl GossipState {
     }
 
     /// Returns whether a backend should get no new connections.
-    pub(super) fn drains(&self, assignments: &Assignments) -> impl Fn(&Backend) -> bool {
+    pub(crate) fn drains(&self, assignments: &Assignments) -> impl Fn(&Backend) -> bool {
         let (is_unfit, ejected) = (self.unfit(assignments), self.ejected(assignments));
         move |backend| is_unfit(backend) || ejected.contains(&backend.id)
     }

@@ -26,6 +26,7 @@ use mesh_datapath::esp::{self, EspConfig, PublicKey};
 use mesh_datapath::{Desired, Mac};
 use mesh_model::assignment::{AssignedTask, Assignments, Backend, PeerNode as Reached};
 use mesh_model::firewall::RuleSets;
+use mesh_model::https::PROXY_NETWORK_ID;
 use mesh_model::id::{NetworkId, NodeId, ServiceId, TaskId};
 use mesh_model::network::{self, HOST_ID, Vni};
 use mesh_model::service;
@@ -380,7 +381,9 @@ fn endpoints(
             (Some(_), Some(_)) => continue,
         };
         let index = attachment.link.unwrap_or(index);
-        let service = backend.service.filter(|service| services.contains_key(&(*service, network)));
+        // A VIP falls back on a task that is to stop. The proxy's requests rather wait for the next one.
+        let is_left = network == PROXY_NETWORK_ID && backend.draining;
+        let service = backend.service.filter(|service| services.contains_key(&(*service, network)) && !is_left);
         let publishes = service.is_some_and(|service| services.get(&(service, network)) == Some(&true));
         let derives = linked.map_or(publishes && ipv6::is_missing(&backend.networks), |linked| linked.has_derived_ipv6);
         let derived = (derives && !known.spec.internal && !has_ipv6(assignments, network))

@@ -7,6 +7,7 @@ use mesh_datapath::desired::balancing::Balancing;
 use mesh_datapath::desired::{Port, Service};
 use mesh_datapath::maglev;
 use mesh_model::assignment::{Assignments, ServiceEndpoint};
+use mesh_model::https::{self, PROXY_NETWORK_ID};
 use mesh_model::id::{NetworkId, ServiceId};
 use mesh_model::network;
 use mesh_model::service::{AFFINITY_LABEL, BALANCING_LABEL, NEW_FLOWS_LABEL, PublishMode, RETURN_LABEL};
@@ -95,12 +96,13 @@ fn publishes(service: &ServiceEndpoint) -> bool {
     service.endpoint.ports.iter().any(|port| port.publish_mode == PublishMode::Ingress)
 }
 
-/// The networks in which a service is balanced: its own, plus ingress if none of them has egress.
+/// The networks in which a service is balanced: its own, ingress if none of them has egress, and that of the proxies for its sites.
 fn service_networks(service: &ServiceEndpoint, assignments: &Assignments) -> Vec<NetworkId> {
     let mut networks: Vec<_> = service.networks.iter().map(|network| network.network_id).collect();
     if networks.is_empty() || publishes(service) && networks.iter().all(|network| is_internal(assignments, *network)) {
         networks.extend(assignments.networks.values().filter(|network| network.spec.ingress).map(|network| network.id));
     }
+    networks.extend(https::has_sites(&service.labels).then_some(PROXY_NETWORK_ID));
     networks
 }
 

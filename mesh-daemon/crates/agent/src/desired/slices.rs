@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_model::assignment::{Assignments, changed_keys, only};
+use mesh_model::https::PROXY_NETWORK_ID;
 use mesh_model::id::{NetworkId, NodeId, ServiceId, TaskId};
 use mesh_model::task::NetworkAttachment;
 
@@ -110,7 +111,7 @@ impl Slicer {
     }
 }
 
-/// Whether the settings, the ingress network or the floating addresses have changed, which groups depend on without naming them.
+/// Whether the settings, the ingress network, that of the proxies or the floating addresses have changed, which groups depend on without naming them.
 fn concerns_all(states: [&Assignments; 2], networks: &BTreeSet<NetworkId>, nodes: &BTreeSet<NodeId>) -> bool {
     let is_ingress = |id| states.iter().any(|state| state.networks.get(id).is_some_and(|network| network.spec.ingress));
     let has_other_addresses = |id| {
@@ -119,5 +120,6 @@ fn concerns_all(states: [&Assignments; 2], networks: &BTreeSet<NetworkId>, nodes
     };
     states[0].encryption != states[1].encryption
         || networks.iter().any(is_ingress)
+        || networks.contains(&PROXY_NETWORK_ID)
         || nodes.iter().any(has_other_addresses)
 }

@@ -30,7 +30,7 @@ const GAP_HALF_LIFE: Duration = Duration::from_millis(750);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cover {
     None,
-    /// The clients wait until the service has woken again.
+    /// The clients wait until the service has woken again, or in the proxy for its sites until it has a task again.
     Held,
     OtherTasks,
 }
@@ -108,7 +108,7 @@ impl PlannedStop {
         let waited = now.saturating_sub(self.finishes_since);
         let is_busy = match usage.cover {
             Cover::None => false,
-            // The service fell asleep because it had no connection, so each of these has just come.
+            // The service fell asleep because it had no connection, so each of these has just come. The proxy closes its idle ones.
             Cover::Held => !usage.connections.is_empty(),
             Cover::OtherTasks => usage.connections.iter().any(|connection| self.is_in_use(connection, waited)),
         };

@@ -11,6 +11,7 @@ use mesh_datapath::sleep::WAKE_TIMEOUT;
 use mesh_datapath::sockets;
 use mesh_model::assignment::Assignments;
 use mesh_model::autoscale::Metric;
+use mesh_model::https;
 use mesh_model::inspection::FIRST_EPHEMERAL_PORT;
 use mesh_model::service::Protocol;
 use mesh_model::task::{MAX_LISTENERS, Task};
@@ -35,7 +36,7 @@ pub(crate) struct Listeners {
 pub(crate) struct Expected {
     /// The ports that all serving tasks of its service have open.
     known: BTreeSet<u16>,
-    /// The TCP target ports of its service's published ports.
+    /// The TCP target ports of its service's published ports, and those of its sites.
     targets: BTreeSet<u16>,
     /// Maximum wait for any listener at all. Autoscaling starts tasks while clients connect, also to a VIP, which names no port.
     any_within: Duration,
@@ -80,8 +81,9 @@ impl Expected {
     pub(crate) fn of(task: &Task, assignments: &Assignments) -> Self {
         let service = task.service_id.and_then(|service| assignments.services.get(&service));
         let ports = service.into_iter().flat_map(|service| &service.endpoint.ports);
-        let targets =
-            BTreeSet::from_iter(ports.filter(|port| port.protocol == Protocol::Tcp).map(|port| port.target_port));
+        let of_sites = service.into_iter().flat_map(|service| https::sites(&service.labels)).map(|site| site.port);
+        let of_ports = ports.filter(|port| port.protocol == Protocol::Tcp).map(|port| port.target_port);
+        let targets = BTreeSet::from_iter(of_ports.chain(of_sites));
         let any_within = match load::policy(task, assignments) {
             None => Duration::ZERO,
             Some(policy) if policy.needs(Metric::Connections) || !targets.is_empty() => WAKE_TIMEOUT,

@@ -105,7 +105,7 @@ impl TaskDns {
         let awaited = Vec::from_iter(assignments.backends.values().filter(|backend| backend.awaits_ports));
         for (task, linked) in links {
             let Some(assigned) = assignments.tasks.get(task) else { continue };
-            let networks = assigned.task.networks.iter().map(|attachment| key(attachment.network_id)).collect();
+            let networks = assigned.task.own_networks().iter().map(|attachment| key(attachment.network_id)).collect();
             if let Some(TaskResolver { view, .. }) = self.served.get(task) {
                 view.set(networks);
                 view.set_starting(starting_siblings(&awaited, &assigned.task));
@@ -205,7 +205,7 @@ impl dns::Namespace for TaskNamespace {
 fn own_names(assignments: &Assignments, task: &Task) -> Vec<(String, Vec<IpAddr>)> {
     let test = task.spec.container.healthcheck.as_ref().and_then(|check| check.test.first());
     let mut all = Vec::new();
-    for attachment in &task.networks {
+    for attachment in task.own_networks() {
         let network = assignments.networks.get(&attachment.network_id).filter(|network| !network.spec.ingress);
         let Some(network) = network.map(|network| &network.spec.annotations.name) else { continue };
         let mut names = vec![task.name()];

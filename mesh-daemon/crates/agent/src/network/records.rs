@@ -8,6 +8,7 @@ use imbl::OrdMap;
 use mesh_base::report::chain;
 use mesh_dns::{Host, NetworkKey, Owner, Service, Zone};
 use mesh_model::assignment::{Assignments, Backend, changed_keys};
+use mesh_model::https::PROXY_NETWORK_ID;
 use mesh_model::id::NetworkId;
 use mesh_model::network::{HOST_ID, Network};
 use mesh_model::service::EndpointMode;
@@ -123,6 +124,11 @@ fn without_additions(now: Records, known: &Records) -> Records {
     now.into_iter().filter_map(still).collect()
 }
 
+/// Tasks in the `host` network use the host's DNS, and those in the proxies' network have nothing to do with each other.
+fn has_names(attachment: &&NetworkAttachment) -> bool {
+    ![HOST_ID, PROXY_NETWORK_ID].contains(&attachment.network_id)
+}
+
 fn host(backend: &Backend, attachment: &NetworkAttachment) -> Record {
     // Aliases of a service's task belong to the service and resolve to its VIP.
     let aliases = attachment.aliases.iter().filter(|_| backend.service.is_none());
@@ -146,8 +152,7 @@ pub(crate) fn records(assignments: &Assignments, gossip_state: &GossipState) -> 
     for backend in serving()
         .filter(|backend| !is_dead(backend) || backend.service.is_none_or(|service| !living.contains(&service)))
     {
-        // Tasks in the `host` network use the host's DNS.
-        for attachment in backend.networks.iter().filter(|attachment| attachment.network_id != HOST_ID) {
+        for attachment in backend.networks.iter().filter(has_names) {
             if let Some(service) = backend.service {
                 let addresses = attachment.addresses.iter().map(|cidr| cidr.address);
                 of_service.entry((service, attachment.network_id)).or_default().extend(addresses);
@@ -157,7 +162,7 @@ pub(crate) fn records(assignments: &Assignments, gossip_state: &GossipState) -> 
         }
     }
     for backend in assignments.backends.values().filter(|backend| backend.awaits_ports) {
-        for attachment in backend.networks.iter().filter(|attachment| attachment.network_id != HOST_ID) {
+        for attachment in backend.networks.iter().filter(has_names) {
             records.insert((key(attachment.network_id), backend.id.to_u128()), host(backend, attachment));
         }
     }

@@ -38,6 +38,7 @@ use self::managers::Managers;
 use self::reporter::StatusReporter;
 use self::status::{Removal, SessionStatus, Standing};
 use crate::assignments::payloads::Leader;
+use crate::https::status::Proxies;
 use crate::snapshot::part::set_field;
 
 /// Maximum number of statuses per report.
@@ -90,6 +91,8 @@ pub(super) struct Session {
     pub(super) reporter: StatusReporter,
     /// The version that the data path has applied.
     pub(super) applied: watch::Receiver<u64>,
+    /// The proxies for sites, which choose tasks as the data path does.
+    pub(super) proxies: watch::Receiver<Proxies>,
     pub(super) messages: mpsc::Sender<SessionMessage>,
     /// The manager of the session, while there is one.
     pub(super) leader: watch::Sender<Leader>,
@@ -125,6 +128,7 @@ impl Session {
             announcement: watch::Sender::default().subscribe(),
             reporter: StatusReporter::default(),
             applied: watch::Sender::default().subscribe(),
+            proxies: watch::Sender::default().subscribe(),
             messages,
             leader: watch::Sender::default(),
             status: watch::Sender::default(),
@@ -299,13 +303,9 @@ impl Session {
                 }
                 () = self.reporter.wait_for_pending() => self.report(&up, &mut reported).await,
                 changed = self.applied.changed() => if changed.is_ok() {
-                    let version = *self.applied.borrow_and_update();
-                    // Each leader has its own versions: a version ahead of the session's belongs to the previous leader.
-                    if version > acknowledged && version <= self.version {
-                        acknowledged = version;
-                        send(&up, AgentMessage::Applied(version)).await;
-                    }
+                    self.acknowledge(&up, &mut acknowledged).await;
                 },
+                Ok(()) = self.proxies.changed() => self.acknowledge(&up, &mut acknowledged).await,
                 Ok(()) = self.load.changed() => {
                     let report = json(&*self.load.borrow_and_update());
                     send(&up, AgentMessage::Load(report)).await;
@@ -315,6 +315,17 @@ impl Session {
                     send(&up, AgentMessage::Description(description)).await;
                 },
             }
+        }
+    }
+
+    /// Tells the leader the version by which this node chooses tasks for new clients, if that has risen.
+    async fn acknowledge(&mut self, up: &mpsc::Sender<AgentMessage>, acknowledged: &mut u64) {
+        let of_proxies = self.proxies.borrow_and_update().version();
+        let version = of_proxies.min(*self.applied.borrow_and_update());
+        // Each leader has its own versions: a version ahead of the session's belongs to the previous leader.
+        if version > *acknowledged && version <= self.version {
+            *acknowledged = version;
+            send(up, AgentMessage::Applied(version)).await;
         }
     }
 

@@ -27,6 +27,8 @@ use self::part::{Part, set_if_changed};
 use crate::datapath::status::{DatapathStatus, MapUsage};
 use crate::desired::status::DesiredStatus;
 use crate::floating::status::{AddressStatus, FloatingStatus};
+use crate::https::plan::Knowledge;
+use crate::https::status::Proxies;
 use crate::network::dns::DnsStatus;
 use crate::peers::PeerStatus;
 use crate::peers::tunnels::Tunnels;
@@ -44,6 +46,10 @@ pub struct AgentSnapshot {
     pub(crate) runners: Part<Runners>,
     /// Written by the agent's loop.
     pub(crate) desired: Part<DesiredStatus>,
+    /// Written by the agent's loop, once it knows its peers.
+    pub(crate) proxy_knowledge: Part<Option<Knowledge>>,
+    /// Written by the drivers of the proxies for sites.
+    pub(crate) proxies: Part<Proxies>,
     /// Written by `Peers`.
     pub(crate) peers: Part<PeerStatus>,
     /// Written by the tunnel probes.
@@ -94,6 +100,8 @@ impl AgentSnapshot {
         self.session.reset();
         self.runners.reset();
         self.desired.reset();
+        self.proxy_knowledge.reset();
+        self.proxies.reset();
         self.peers.reset();
         self.tunnels.reset();
         self.floating.reset();

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use mesh_datapath::connections::{self, Accepted};
 use mesh_datapath::{sightings, sockets};
+use mesh_model::https;
 use mesh_model::reason::Reason;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
@@ -126,7 +127,8 @@ impl TaskRunner {
         // The members of a cluster talk for as long as they live.
         connections.retain(|connection| !siblings.contains(&connection.client));
         let proxies = self.proxy_dials(task, ports);
-        let others = sightings::dialled_ago(&self.shared.pins, links_of(task.id, task.networks.len()).into_iter());
+        let others =
+            sightings::dialled_ago(&self.shared.pins, links_of(task.id, task.own_networks().len()).into_iter());
         let dialled_ago = others.into_iter().chain(proxies.other_ago).min();
         Usage { cover, dialled_ago, is_substituted: proxies.are_substituted && dialled_ago.is_none(), connections }
     }
@@ -134,10 +136,12 @@ impl TaskRunner {
     /// Also returns the addresses of the service's tasks.
     fn siblings(&self, task: &Task) -> (Cover, BTreeSet<IpAddr>) {
         let assignments = &self.shared.snapshot.assignments.read();
+        let service = task.service_id.and_then(|id| assignments.services.get(&id));
         let cover = if assignments.serving_beside(task).next().is_some() {
             Cover::OtherTasks
         } else if task.desired_state == TaskState::Remove
             && load::policy(task, assignments).is_some_and(|it| it.sleeps())
+            || service.is_some_and(|service| https::has_sites(&service.labels))
         {
             Cover::Held
         } else {

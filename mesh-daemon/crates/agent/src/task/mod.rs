@@ -5,6 +5,7 @@
 
 mod data;
 mod foreign_writers;
+mod https_proxy;
 mod leaving;
 mod network;
 mod orphan;

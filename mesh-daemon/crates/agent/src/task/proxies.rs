@@ -54,7 +54,7 @@ impl TaskRunner {
 
     /// Those at these ports. Only what the assignments say counts as known to the proxies' nodes.
     pub(super) fn proxy_dials(&self, task: &Task, ports: &BTreeSet<u16>) -> ProxyDials {
-        let (links, mut dials) = (links_of(self.id, task.networks.len()), ProxyDials::default());
+        let (links, mut dials) = (links_of(self.id, task.own_networks().len()), ProxyDials::default());
         let Some(map) = ResponseMap::open(&self.shared.pins) else { return dials };
         for port in ports {
             let Some(second @ 1..) = map.at(&links, *port).iter().map(|link| link.proxied_at).max() else { continue };

@@ -30,8 +30,12 @@ const START_DURATION: Duration = Duration::from_mins(5);
 const LISTENERS_INTERVAL: (Duration, Duration) = (Duration::from_millis(500), Duration::from_mins(1));
 
 impl TaskRunner {
-    /// Reports the task as running once it is ready, and waits for its end. `is_new` unless the managers know that it runs.
-    pub(super) async fn serve(&mut self, assigned: &AssignedTask, is_new: bool) -> Result<TaskOutcome, TaskOutcome> {
+    /// The part of [`Self::serve`] that all tasks have.
+    pub(super) async fn serve_clients(
+        &mut self,
+        assigned: &AssignedTask,
+        is_new: bool,
+    ) -> Result<TaskOutcome, TaskOutcome> {
         // A job often inherits the check of a server, so only one that has passed can stop it.
         let is_check_binding = self.until_healthy(assigned.task.job_iteration.is_some()).await?;
         if is_new {

@@ -228,6 +228,7 @@ fn named(object: &AnyObject) -> Option<(&'static str, String, String)> {
         | AnyObject::Revision(_)
         | AnyObject::Deployment(_)
         | AnyObject::ImportGroup(_)
+        | AnyObject::Certificate(_)
         | AnyObject::DeploymentPart(_)
         | AnyObject::Volume(_)
         | AnyObject::VolumeMove(_) => None,

@@ -1,4 +1,5 @@
-//! Reads the host's firewall for ports that change hands: an import takes them from Docker, and an upgrade from a version that bypassed it.
+//! Reads the host's firewall for ports that no client has tried yet: an import takes them from Docker, an upgrade from a version that
+//! bypassed it, and a first site opens them.
 //!
 //! Docker's clients pass the chains for forwarded packets, and mesh's those for the host's own. A rule that is not understood may drop.
 
@@ -18,6 +19,8 @@ pub(super) enum Way {
     Forwarded,
     /// It is for the host, and from a client that no rule names.
     Local,
+    /// It is for the host, and from any client that a rule for its port names. Only what certainly drops it counts.
+    Invited,
 }
 
 /// A new connection from outside. Its port is the published one or, after Docker's DNAT, a target.
@@ -44,18 +47,6 @@ enum End<'a> {
 /// For each of the ports, a rule that may restrict Docker's clients and would not apply to mesh's, and one that would close the port to
 /// mesh's. Blocks.
 pub(super) fn judge(ports: &BTreeMap<String, BTreeSet<u32>>) -> [BTreeMap<String, String>; 2] {
-    let run = |line: &str| {
-        let mut words = line.split(' ');
-        match Command::new(words.next().unwrap_or_default())
-            .args(words)
-            .env("PATH", "/usr/sbin:/sbin:/usr/bin:/bin")
-            .output()
-        {
-            Ok(output) if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
-            Ok(_) | Err(_) => Err(format!("`{line}` has failed, so the rules are unknown")),
-        }
-    };
     let [v4, v6, nft] = ["iptables-save", "ip6tables-save", "nft list ruleset"].map(run);
     // They fail on a kernel without IPv6 or nftables. With the legacy backend, the other may have rules too.
     let others = [v6, run("iptables-legacy-save"), run("ip6tables-legacy-save")].map(Result::unwrap_or_default);
@@ -75,15 +66,44 @@ pub(super) fn judge(ports: &BTreeMap<String, BTreeSet<u32>>) -> [BTreeMap<String
     [Way::Forwarded, Way::Local].map(|way| ports.iter().filter_map(|port| rule(way, port)).collect())
 }
 
+/// Those of the TCP ports that the firewall closes to every client over IPv4. Rules that cannot be read close none. Blocks.
+#[must_use]
+pub fn shut_ports(ports: &[u16]) -> BTreeSet<u16> {
+    let [v4, legacy, nft] =
+        ["iptables-save", "iptables-legacy-save", "nft list ruleset"].map(run).map(Result::unwrap_or_default);
+    let is_shut = |port: &u16| {
+        let packet =
+            Packet { way: Way::Invited, protocol: "tcp", published: (*port).into(), targets: &BTreeSet::new() };
+        [&v4, &legacy].iter().any(|saved| of_iptables(saved, &packet).is_some()) || of_nftables(&nft, &packet).is_some()
+    };
+    ports.iter().copied().filter(is_shut).collect()
+}
+
+/// The output of a program that lists rules; empty if the host lacks it.
+fn run(line: &str) -> Result<String, String> {
+    let mut words = line.split(' ');
+    match Command::new(words.next().unwrap_or_default())
+        .args(words)
+        .env("PATH", "/usr/sbin:/sbin:/usr/bin:/bin")
+        .output()
+    {
+        Ok(output) if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
+        Ok(_) | Err(_) => Err(format!("`{line}` has failed, so the rules are unknown")),
+    }
+}
+
 pub(super) fn of_iptables<'a>(saved: &'a str, packet: &Packet<'_>) -> Option<&'a str> {
     // With one rule of nft in a table, `iptables-save` prints only this comment for it, and succeeds.
     if let Some(hidden) = saved.lines().find(|line| line.starts_with("# Table") && line.contains("is incompatible")) {
-        return Some(hidden);
+        return Some(hidden).filter(|_| packet.way != Way::Invited);
     }
     let starts: &[_] = match packet.way {
         // Docker removes the jump to DOCKER-USER for a moment whenever it creates a network.
         Way::Forwarded => &[("mangle", "FORWARD"), ("filter", "DOCKER-USER"), ("filter", "FORWARD")],
-        Way::Local => &[("raw", "PREROUTING"), ("mangle", "PREROUTING"), ("mangle", "INPUT"), ("filter", "INPUT")],
+        Way::Local | Way::Invited => {
+            &[("raw", "PREROUTING"), ("mangle", "PREROUTING"), ("mangle", "INPUT"), ("filter", "INPUT")]
+        }
     };
     starts.iter().find_map(|(name, chain)| {
         let table = saved.split("\n*").find(|it| it.lines().next() == Some(name))?;
@@ -113,10 +133,12 @@ fn walk<'a>(table: &'a str, chain: &str, packet: &Packet<'_>, depth: usize) -> E
             _ if depth >= MAX_DEPTH => End::Restricted(rule),
             _ => walk(table, target, packet, depth + 1),
         };
+        // A rule that may apply counts against a stranger, and for an invited client.
+        let is_invited = packet.way == Way::Invited;
         match end {
-            End::Restricted(_) => return end,
-            End::Accepted if fit == Match::Always => return end,
-            End::Accepted | End::Returned => {}
+            End::Restricted(_) if fit == Match::Always || !is_invited => return end,
+            End::Accepted if fit == Match::Always || is_invited => return end,
+            End::Restricted(_) | End::Accepted | End::Returned => {}
         }
     }
     End::Returned
@@ -139,6 +161,7 @@ fn matches(conditions: &str, packet: &Packet<'_>) -> Match {
             "-p" => sure(value == packet.protocol),
             "--ctstate" | "--state" => sure(value.contains("NEW") || value.contains("DNAT")),
             "--dst-type" => sure(value.contains("LOCAL")),
+            "-s" | "--match-set" | "-i" if packet.way == Way::Invited && !plain.contains("--dport") => sure(false),
             "-s" | "--match-set" if packet.way == Way::Local && !value.ends_with("/0") => sure(false),
             // ufw drops the IPv6 routing header that RFC 5095 has deprecated, and no client sends one.
             "--rt-type" => sure(false),
@@ -186,7 +209,10 @@ pub(super) fn of_nftables<'a>(ruleset: &'a str, packet: &Packet<'_>) -> Option<&
             way = Some(if hook.starts_with("forward") { Way::Forwarded } else { Way::Local });
         }
         let is_output = line.contains(" hook output") || line.contains(" hook postrouting");
-        rules.extend((is_own && !is_output && way.is_none_or(|way| way == packet.way)).then_some(line));
+        rules.extend(
+            (is_own && !is_output && way.is_none_or(|way| (way == Way::Forwarded) == (packet.way == Way::Forwarded)))
+                .then_some(line),
+        );
     }
     let has_word = |line: &str, words: &[&str]| line.split([' ', '\t', ';']).any(|it| words.contains(&it));
     let is_about = |line: &str| {
@@ -196,6 +222,14 @@ pub(super) fn of_nftables<'a>(ruleset: &'a str, packet: &Packet<'_>) -> Option<&
         Some(has_it && !before.ends_with(if packet.protocol == "tcp" { "udp" } else { "tcp" }))
     };
     let is_for_some = |line: &str| has_word(line, &["saddr", "iif", "iifname"]) || line.contains('@');
+    if packet.way == Way::Invited {
+        let is_named = rules.iter().any(|it| is_about(it) == Some(true) && !has_word(it, &["drop", "reject"]));
+        let drops_all = |line: &str| {
+            line.contains("policy drop") || ["drop", "reject"].iter().any(|it| line.trim().starts_with(it))
+        };
+        let shuts = |line: &&str| is_about(line).map_or(drops_all(line), |it| it && !is_for_some(line));
+        return rules.into_iter().find(shuts).filter(|_| !is_named);
+    }
     let is_allowed = packet.way == Way::Local
         && rules.iter().any(|it| is_about(it) == Some(true) && has_word(it, &["accept"]) && !is_for_some(it));
     let spares_strangers = |line: &str| {
@@ -273,6 +307,36 @@ mod tests {
         ] {
             let ruleset = format!("table {table} {{\n{rule}\n}}");
             assert_eq!(ways(|packet| of_nftables(&ruleset, packet).is_some()), expected, "{rule}");
+        }
+    }
+
+    #[test]
+    fn a_port_is_shut_only_if_it_is_certainly_dropped_and_open_to_nobody() {
+        let packet = Packet { way: Way::Invited, protocol: "tcp", published: 443, targets: &BTreeSet::new() };
+        for (policy, rule, expected) in [
+            ("DROP", "-p tcp -m tcp --dport 22 -j ACCEPT", true),
+            ("DROP", "-s 192.0.2.2/32 -j ACCEPT", true),
+            ("DROP", "-i tailscale0 -j ACCEPT", true),
+            ("DROP", "-s 198.51.100.0/24 -p tcp -m multiport --dports 80,443 -j ACCEPT", false),
+            ("DROP", "-i eth0 -p tcp -m tcp --dport 443 -j ACCEPT", false),
+            ("ACCEPT", "-p tcp -m tcp --dport 443 -j DROP", true),
+            ("ACCEPT", "-s 198.51.100.7/32 -p tcp -m tcp --dport 443 -j DROP", false),
+            ("ACCEPT", "-p tcp -m tcp --tcp-flags ALL NONE -j DROP", false),
+        ] {
+            let saved = format!("#\n*filter\n:INPUT {policy} [0:0]\n-A INPUT {rule}\nCOMMIT\n");
+            assert_eq!(of_iptables(&saved, &packet).is_some(), expected, "{policy} {rule}");
+        }
+        for (policy, rule, expected) in [
+            ("drop", "tcp dport 22 accept", true),
+            ("accept", "reject with icmpx admin-prohibited", true),
+            ("drop", "ip saddr @cdn tcp dport { 80, 443 } accept", false),
+            ("accept", "ip saddr @banned tcp dport 443 drop", false),
+            ("accept", "tcp flags fin,syn / fin,syn drop", false),
+        ] {
+            let ruleset = format!(
+                "table inet own {{\nchain in {{\ntype filter hook input priority 0; policy {policy};\n{rule}\n}}\n}}"
+            );
+            assert_eq!(of_nftables(&ruleset, &packet).is_some(), expected, "{policy} {rule}");
         }
     }
 }

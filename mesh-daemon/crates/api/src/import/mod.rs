@@ -1,7 +1,7 @@
 //! `/mesh/import`: takes a Docker swarm over, and gives it back. meshctl plans and prepares, and the leader moves the groups.
 //! docs/design/import.md has the phases and invariants.
 
-mod firewall;
+pub(crate) mod firewall;
 #[cfg(test)]
 mod fuzz;
 mod handover;

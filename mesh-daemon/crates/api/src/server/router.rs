@@ -20,7 +20,7 @@ use crate::local::{containers, engine, images, volumes};
 use crate::status::{auth, doctor, events, explain, flows, metrics, system, usage};
 use crate::swarm::{
     backup, deployments, firewall, floating, membership, networks, node_volumes, nodes, pushed_images, revisions,
-    secrets_configs, services, tasks, volume_moves,
+    secrets_configs, services, sites, tasks, volume_moves,
 };
 use crate::{Api, ApiContext, LocalNodeState, audit, import, logs};
 
@@ -95,6 +95,8 @@ fn swarm_routes() -> Router<Arc<ApiContext>> {
             "/mesh/firewall/egress",
             get(|api| firewall::list(api, Egress)).post(|api, body| firewall::change(api, body, Egress)),
         )
+        .route("/mesh/sites", get(sites::list))
+        .route("/mesh/sites/root", get(sites::root))
         .route("/mesh/addresses", get(floating::list).post(floating::add))
         .route("/mesh/addresses/{address}", delete(floating::remove))
         .route("/mesh/drain", post(nodes::drain).delete(nodes::undrain))

@@ -44,5 +44,6 @@ async fn of_services(api: &ApiContext) -> Vec<Finding> {
     let senders = witnesses.senders.clone();
     let nodes = api.nodes();
     let (recent, ever) = tokio::join!(nodes.gather(witnesses), nodes.summed_flows(senders, None));
-    doctor::services::findings(&view, recent, ever, api.node.now())
+    let now = api.node.now();
+    [doctor::services::findings(&view, recent, ever, now), doctor::sites::findings(&view, now)].concat()
 }

@@ -10,6 +10,8 @@ use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use mesh_deployment::condition::{self, task_count};
+use mesh_model::https::status::Requests;
+use mesh_model::id::CertificateId;
 use mesh_store::View;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, text};
@@ -41,6 +43,8 @@ pub struct Counts {
     pub map_usage: Vec<(&'static str, usize, u32)>,
     /// DNS queries by outcome, since the daemon started.
     pub dns_queries: Vec<(&'static str, u64)>,
+    /// The service and the task of each replica behind this node's proxy, with its requests since the daemon started.
+    pub requests: Vec<([String; 2], Requests)>,
 }
 
 /// The values of one scrape.
@@ -87,6 +91,8 @@ struct Swarm {
     autoscaled: BTreeMap<String, ([u64; 2], bool)>,
     /// The Unix times of each scheduled job's next run and last success.
     scheduled: BTreeMap<String, [u64; 2]>,
+    /// The host of each site, the state of its certificate, and the Unix time of that one's end.
+    certificates: Vec<([String; 2], Option<u64>)>,
 }
 
 /// Label values and the sample value.
@@ -170,6 +176,18 @@ const METRICS: &[Metric] = &[
     }),
     gauge("mesh_task_memory_bytes", TASK, "Memory of a task, as `docker stats` counts it", |values| {
         of_replicas(values, |load| load.memory_bytes)
+    }),
+    counter(
+        "mesh_site_requests",
+        TASK,
+        "Requests from this node's proxy to a replica since the daemon started; those that have waited for one have no task",
+        |values| of_requests(values, |requests| requests.count),
+    ),
+    counter("mesh_site_server_errors", TASK, "Those with a status of 500 or more", |values| {
+        of_requests(values, |requests| requests.server_errors)
+    }),
+    counter("mesh_site_latency_microseconds", TASK, "The sum of the times until the replica's headers", |values| {
+        of_requests(values, |requests| requests.latency_us)
     }),
     counter(
         "mesh_flows",
@@ -311,7 +329,29 @@ const METRICS: &[Metric] = &[
         "When a run of a scheduled job has last succeeded, or 0 (managers only)",
         |values| of_schedules(values, |[_, success]| success),
     ),
+    gauge(
+        "mesh_site_certificate",
+        &["host", "state"],
+        "Always 1; the state of a site's certificate (managers only): pending, missing, valid, expiring, expired",
+        |values| {
+            let certificates = values.swarm.iter().flat_map(|swarm| &swarm.certificates);
+            certificates.map(|([host, state], _)| (vec![host.as_str(), state], 1)).collect()
+        },
+    ),
+    gauge("mesh_site_certificate_end_seconds", &["host"], "Its expiry as Unix time (managers only)", |values| {
+        let certificates = values.swarm.iter().flat_map(|swarm| &swarm.certificates);
+        certificates.filter_map(|([host, _], end)| Some((vec![host.as_str()], (*end)?))).collect()
+    }),
 ];
+
+fn of_requests(values: &MetricsSnapshot, count: fn(&Requests) -> u64) -> Vec<Series<'_>> {
+    values
+        .packets
+        .requests
+        .iter()
+        .map(|([service, task], requests)| (vec![service.as_str(), task], count(requests)))
+        .collect()
+}
 
 fn of_schedules(values: &MetricsSnapshot, time: fn([u64; 2]) -> u64) -> Vec<Series<'_>> {
     let services = values.swarm.iter().flat_map(|swarm| &swarm.scheduled);
@@ -439,6 +479,12 @@ fn swarm(api: &ApiContext, view: &View) -> Swarm {
                 .autoscaled
                 .insert(service.spec.annotations.name.clone(), ([policy.min, policy.max], service.is_asleep()));
         }
+    }
+    for record in
+        mesh_control::https::issuers(view).keys().filter_map(|host| view.certificates().get(CertificateId::of(host)))
+    {
+        let end = record.issued.as_ref().map(|issued| issued.not_after.as_second().unsigned_abs());
+        swarm.certificates.push(([record.host.to_string(), word(record.state(api.node.now()))], end));
     }
     swarm
 }

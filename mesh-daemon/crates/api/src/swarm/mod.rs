@@ -14,5 +14,6 @@ pub(crate) mod pushed_images;
 pub(crate) mod revisions;
 pub(crate) mod secrets_configs;
 pub(crate) mod services;
+pub(crate) mod sites;
 pub(crate) mod tasks;
 pub(crate) mod volume_moves;

@@ -238,6 +238,7 @@ pub(crate) async fn remove_secret(State(api): Api, Path(name): Path<String>) -> 
     api.update(|tx| {
         let secret = find::<Secret>(tx, &name)?;
         check_unused(tx, "secret", &secret.spec, Key::Secret(secret.id))?;
+        mesh_control::https::supplied::check_unused(tx, secret.id)?;
         let uses = |spec: &ServiceSpec| spec.task.container.secrets.iter().any(|it| it.secret_id == secret.id);
         previous_spec::check_unneeded(tx, "secret", &secret.spec.annotations.name, uses)?;
         Ok(tx.remove::<Secret>(secret.id)?)

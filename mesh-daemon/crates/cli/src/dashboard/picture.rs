@@ -54,6 +54,7 @@ impl Picture {
             "stacks": stacks,
             "deployments": client.get::<Vec<Deployment>>("/mesh/deployments").unwrap_or_default(),
             "volumes": self.surveys.volumes(&client.get::<Vec<_>>("/mesh/volumes?recorded=1").unwrap_or_default()),
+            "sites": self.surveys.sites(),
             "findings": self.surveys.findings(),
             "loads": self.surveys.loads(),
         }))

@@ -1,4 +1,4 @@
-//! What takes a question to every node: the findings of `doctor`, the load, and the sizes of volumes. Each is fetched in a thread of its own while a page is
+//! What takes a question to every node: the findings of `doctor`, the load, the requests of sites, and the sizes of volumes. Each is fetched in a thread of its own while a page is
 //! open, so that a silent node does not hold up the picture.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::super::client::Client;
 use crate::replica_load::Activity;
-use crate::types::{Load, NodeUsage, NodeVolumes, Volume};
+use crate::types::{Load, NodeUsage, NodeVolumes, Site, Volume};
 
 /// The time from one answer to the next question.
 const DOCTOR_INTERVAL: Duration = Duration::from_secs(10);
@@ -27,6 +27,7 @@ pub(super) struct Surveys {
     doctor: RepeatedQuery<Vec<Finding>>,
     load: RepeatedQuery<Vec<NodeUsage>>,
     sizes: RepeatedQuery<Vec<NodeVolumes>>,
+    sites: RepeatedQuery<Vec<Site>>,
 }
 
 #[derive(Default)]
@@ -54,6 +55,7 @@ impl Surveys {
         self.doctor.refresh(client, "/doctor", DOCTOR_INTERVAL);
         self.load.refresh(client, "/mesh/usage?load=true", LOAD_INTERVAL);
         self.sizes.refresh(client, "/mesh/volumes", SIZE_INTERVAL);
+        self.sites.refresh(client, "/mesh/sites", LOAD_INTERVAL);
     }
 
     /// The volumes that the swarm has recorded, and the other named ones that the nodes have. One that its node lacks is left out unless
@@ -81,6 +83,15 @@ impl Surveys {
             }
         }
         all
+    }
+
+    /// The sites, each with a row for each replica.
+    pub(super) fn sites(&self) -> Vec<Value> {
+        let site = |site: &Site| {
+            json!({"name": site.name, "service": site.service, "state": site.certificate.state, "end": site.certificate.not_after,
+                "error": site.error, "replicas": Vec::from_iter(site.replicas.iter().map(crate::site::figures))})
+        };
+        self.sites.last.iter().flat_map(|(answer, _)| answer.iter().flatten()).map(site).collect()
     }
 
     /// What is broken or doubtful. None until `doctor` has answered.

@@ -64,6 +64,7 @@ pub(crate) fn wait(client: &Client, id: &str, asked: Asked<'_>, quiet: bool) -> 
                 if let Some(update) = service.update_status.as_ref().filter(|_| is_rolled_back(service)) {
                     screen.print_line(&format!("rollback: {}", update.message))?;
                 }
+                condition.notices.iter().try_for_each(|notice| screen.print_line(&format!("WARNING: {notice}")))?;
                 return screen.end(&format!("verify: Service {} converged", service.spec.name));
             }
             (None, None) if condition.state.has_converged() => {

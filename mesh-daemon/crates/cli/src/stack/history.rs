@@ -48,9 +48,11 @@ fn judge<'a>(services: impl Iterator<Item = &'a Live>, changed: &BTreeSet<String
         ServiceReason::NoAddress => UNFINISHED,
         _ if condition.state.has_converged() || service.schedule.is_some() => SUCCEEDED,
         _ if condition.is_paused && condition.state == ServiceState::Failed => FAILED,
-        ServiceReason::CrashLoop | ServiceReason::GivenUp | ServiceReason::Exited | ServiceReason::LostAllNodes => {
-            FAILED
-        }
+        ServiceReason::ServerErrors
+        | ServiceReason::CrashLoop
+        | ServiceReason::GivenUp
+        | ServiceReason::Exited
+        | ServiceReason::LostAllNodes => FAILED,
         ServiceReason::HomeAway if !changed.contains(&service.spec.name) => SUBMITTED,
         // Its task is on its way out of a drained node.
         _ if condition.running > 0 && !changed.contains(&service.spec.name) && !is_job(&service.spec) => SUBMITTED,

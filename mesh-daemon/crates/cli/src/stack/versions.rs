@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
+use mesh_model::https::SECRET_LABELS;
+use mesh_model::service::STACK_LABEL;
 
 use super::super::batch;
 use super::super::client::{Client, filters, is_not_found};
@@ -34,6 +36,14 @@ pub(super) fn choose(client: &Client, desired: &mut DesiredStack) -> Result<()> 
     for container in desired.services.values_mut().filter_map(|it| it.spec.task_template.container_spec.as_mut()) {
         container.secrets.iter_mut().for_each(|secret| rename(PayloadKind::Secret, &mut secret.secret_name));
         container.configs.iter_mut().for_each(|config| rename(PayloadKind::Config, &mut config.config_name));
+    }
+    for labels in desired.services.values_mut().map(|service| &mut service.spec.labels) {
+        let stack = labels.get(STACK_LABEL).cloned().unwrap_or_default();
+        for (_, name) in labels.iter_mut().filter(|(label, _)| SECRET_LABELS.contains(&label.as_str())) {
+            let declared = [format!("{stack}_{}", name.trim()), name.trim().to_owned()];
+            let version = declared.into_iter().find_map(|declared| versions.get(&(PayloadKind::Secret, declared)));
+            version.into_iter().for_each(|version| name.clone_from(version));
+        }
     }
     Ok(())
 }

@@ -21,6 +21,7 @@ pub fn cluster_spec(spec: &types::SwarmSpec) -> Result<ClusterSpec, Error> {
     mesh_model::cluster::esp_udp_port(&spec.labels).map_err(Error::invalid)?;
     mesh_model::cluster::tunnel_tso(&spec.labels).map_err(Error::invalid)?;
     mesh_model::encryption::Encrypt::of(&spec.labels).map_err(Error::invalid)?;
+    crate::https::check_settings(&spec.labels)?;
     let defaults = ClusterSpec::default();
     let or = |number: u64, default: u64| if number == 0 { default } else { number };
     let ticks = |ticks: i64, default: u32| match u32::try_from(ticks) {

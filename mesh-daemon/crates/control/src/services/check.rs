@@ -7,7 +7,7 @@ use mesh_store::Tables;
 
 use super::resolve::{check_host, is_host, without_payloads};
 use super::{conflicts, data, labels, rejection, validate};
-use crate::{Error, convert, find, ignored, types};
+use crate::{Error, convert, find, https, ignored, types};
 
 /// Checks a spec without storing it. The objects that it refers to need not exist, and other services may still hold its
 /// ports, because a client changes both before it submits the spec.
@@ -50,5 +50,6 @@ pub fn check_alone(spec: &types::ServiceSpec) -> Result<Vec<String>, Error> {
     validate::health_test(&spec, None)?;
     data::check(&spec, None)?;
     labels::check(&spec, None)?;
+    https::check_alone(&spec, None)?;
     rejection::check_embedded(&spec).map(|()| warnings)
 }

@@ -25,7 +25,7 @@ const MAX_SERVICE_BYTES: usize = MAX_BYTES - 64 * 1024;
 const DOCKER_PROGRAMS: [&str; 2] = ["dockerd", "docker-proxy"];
 
 /// Checks a spec against the other objects; `id` is the service it is for, if that exists already.
-pub(super) fn check(tables: &Tables, id: Option<ServiceId>, spec: &ServiceSpec) -> Result<(), Error> {
+pub(crate) fn check(tables: &Tables, id: Option<ServiceId>, spec: &ServiceSpec) -> Result<(), Error> {
     let others = || tables.services().iter().filter(|service| Some(service.id) != id);
     let wanted = spec.endpoint.ports.len();
     let has = id.and_then(|id| tables.services().get(id));
@@ -54,7 +54,7 @@ fn all_ports(spec: &ServiceSpec) -> impl Iterator<Item = &Port> {
 }
 
 /// Published ports reach tasks through a network with egress: their own, or else the ingress network. The message is SwarmKit's.
-pub(super) fn check_ingress(tables: &Tables, spec: &ServiceSpec) -> Result<(), Error> {
+pub(crate) fn check_ingress(tables: &Tables, spec: &ServiceSpec) -> Result<(), Error> {
     let publishes = spec.endpoint.ports.iter().any(|port| port.publish_mode == PublishMode::Ingress);
     let mut own = spec.networks().iter().filter_map(|network| tables.networks().get(network.network_id));
     if !publishes
@@ -103,7 +103,7 @@ pub(super) fn check_reserved_ports(published: &BTreeMap<(Protocol, u16), &Port>,
 }
 
 /// Rejects a newly published port that would take the clients of a host's program, such as sshd. Nodes check those in host mode.
-pub(super) fn check_listeners(tables: &Tables, spec: &ServiceSpec, current: Option<&Service>) -> Result<(), Error> {
+pub(crate) fn check_listeners(tables: &Tables, spec: &ServiceSpec, current: Option<&Service>) -> Result<(), Error> {
     // The listeners of a service that leaves the host's network are its own.
     if current.is_some_and(|service| service.spec.networks().iter().any(|network| network.network_id == HOST_ID)) {
         return Ok(());

@@ -10,7 +10,7 @@ use mesh_volume::Survey;
 use super::resolve::resolve;
 use super::{autoscale, conflicts, data, rejection, validate};
 use crate::convert::name_generator;
-use crate::{Error, pushed_images, types};
+use crate::{Error, https, pushed_images, types};
 
 /// Gives the spec of a new service its defaults, its name and its image, and checks what needs no other object.
 pub fn complete(view: &Tables, spec: types::ServiceSpec, random: u128) -> Result<types::ServiceSpec, Error> {
@@ -37,9 +37,11 @@ pub fn create(
     let mut spec = resolve(tx, spec)?;
     spec.task.registry_auth = auth;
     validate::health_test(&spec, None)?;
+    https::proxy::check_ports(tx, &spec, None)?;
     conflicts::check(tx, None, &spec)?;
     conflicts::check_ingress(tx, &spec)?;
     rejection::check(tx, &spec, None)?;
+    https::check(tx, &spec, None)?;
     let mut service = Service::new(id, spec);
     if service.spec.mode.is_job() {
         service.job_status = Some(JobStatus { iteration: Version::default(), last_execution: Some(now) });

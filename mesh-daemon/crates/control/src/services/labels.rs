@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use mesh_base::access_rule::{self, ALLOW_LABEL};
 use mesh_model::firewall::EGRESS_LABELS;
 use mesh_model::home::VOLUMES_LABEL;
+use mesh_model::https::{SECRET_LABELS, SITES_LABEL, SNIPPET_LABEL};
 use mesh_model::meta::Labels;
 use mesh_model::service::{
     AFFINITY_LABEL, BALANCING_LABEL, DISCOVERY_LABEL, KEPT_LABEL, KEYS_LABEL, NEW_FLOWS_LABEL, OWN_LABELS, PORT_LABEL,
@@ -15,7 +16,7 @@ use mesh_model::{autoscale, extension, schedule};
 use crate::Error;
 
 /// The labels of a service that have no further part in their names.
-const PLAIN: [&str; 9] = [
+const PLAIN: [&str; 13] = [
     VOLUMES_LABEL,
     REBALANCE_LABEL,
     BALANCING_LABEL,
@@ -25,6 +26,10 @@ const PLAIN: [&str; 9] = [
     DISCOVERY_LABEL,
     KEYS_LABEL,
     KEPT_LABEL,
+    SITES_LABEL,
+    SNIPPET_LABEL,
+    SECRET_LABELS[0],
+    SECRET_LABELS[1],
 ];
 /// The beginnings of the others, whose owners check the rest.
 const FAMILIES: [&str; 3] = [PORT_LABEL, autoscale::PREFIX, schedule::SCHEDULE_LABEL];
@@ -103,8 +108,12 @@ fn numbers(spec: &ServiceSpec) -> BTreeSet<u16> {
 fn lost_restrictions(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
     // Without its port, a label restricts nothing.
     let has_ports = !after.endpoint.ports.is_empty();
-    let restricts =
-        |label: &str| [ALLOW_LABEL, EGRESS_LABELS[0]].contains(&label) || has_ports && port_of(label).is_some();
+    let restricts = |label: &str| {
+        [ALLOW_LABEL, EGRESS_LABELS[0]].contains(&label)
+            || has_ports && port_of(label).is_some()
+            // A snippet may ask for a password.
+            || label == SNIPPET_LABEL && after.has_sites()
+    };
     let is_lost = |label: &str, old: &str| {
         after.annotations.labels.get(label).is_none_or(|new| lost_entries(label, old, new).next().is_some())
     };

@@ -3,7 +3,7 @@
 pub mod auth;
 mod autoscale;
 mod check;
-mod conflicts;
+pub(crate) mod conflicts;
 mod create;
 mod data;
 pub mod defaults;
@@ -13,7 +13,7 @@ pub mod plan;
 pub mod previous_spec;
 pub mod put;
 mod rejection;
-mod resolve;
+pub(crate) mod resolve;
 mod schedule;
 mod update;
 mod validate;
@@ -34,5 +34,6 @@ use crate::{Error, find};
 /// Removes a service. The orchestrator removes its tasks.
 pub fn remove(tx: &mut Tx, name: &str) -> Result<(), Error> {
     let service = find::<Service>(tx, name)?;
+    crate::https::proxy::check_removal(tx, &service)?;
     Ok(tx.remove::<Service>(service.id)?)
 }

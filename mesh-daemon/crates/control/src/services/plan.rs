@@ -7,14 +7,14 @@ use mesh_base::access_rule;
 use mesh_model::id::ServiceId;
 use mesh_model::meta::Labels;
 use mesh_model::network::Network;
-use mesh_model::service::Service;
+use mesh_model::service::{Port, Service};
 use mesh_model::task::Task;
 use mesh_store::{Key, Tables, Tx};
 use mesh_volume::Survey;
 
 use super::resolve::{resolve, without_payloads};
 use super::{data, labels};
-use crate::{Error, access_rules, types};
+use crate::{Error, access_rules, https, types};
 
 /// Gives a network that exists the labels of its rule. A deployment changes no others.
 pub fn put_rule(draft: &mut Tx, before: &Network, labels: Labels) -> Result<(), Error> {
@@ -41,6 +41,10 @@ pub fn put_services(
     );
     for removed in before.services().iter().filter(|service| draft.services().get(service.id).is_none()) {
         data::check_succession(before, removed, &new)?;
+    }
+    for service in services.clone() {
+        https::proxy::check_ports(draft, &service.spec, Some(service))?;
+        https::check_place(draft, &service.spec, Some(service))?;
     }
     let mut warnings = Vec::from_iter(services.clone().flat_map(|service| super::warnings(draft, service, &[])));
     warnings.extend(
@@ -73,6 +77,10 @@ fn put_service(draft: &mut Tx, spec: types::ServiceSpec, id: ServiceId) -> Resul
         return Ok(draft.create(Service::new(id, spec)).map(|()| id)?);
     };
     draft.modify::<Service>(id, |service| {
+        // The draft has no allocator, which would release the ports that the service gives up.
+        let stays =
+            |port: &Port| spec.endpoint.ports.iter().any(|it| [0, port.published_port].contains(&it.published_port));
+        service.endpoint.iter_mut().for_each(|endpoint| endpoint.ports.retain(stays));
         service.previous_spec = Some(Box::new(std::mem::replace(&mut service.spec, spec)))
     })?;
     Ok(id)

@@ -12,7 +12,7 @@ use mesh_runtime::oci::spec_check;
 use mesh_store::{Tables, node_matches};
 
 use super::{autoscale, conflicts, data, extensions, labels, schedule};
-use crate::{Error, access_rules};
+use crate::{Error, access_rules, https};
 
 /// A longer reason is cut: it may quote the rest of a config.
 const MAX_REASON_LEN: usize = 300;
@@ -25,6 +25,7 @@ pub(super) fn check(view: &Tables, spec: &ServiceSpec, current: Option<&Service>
     autoscale::check(spec, current)?;
     data::check(spec, current)?;
     extensions::check(spec)?;
+    https::check_alone(spec, current)?;
     schedule::check(spec, current)?;
     let is_new = |why: &String| current.is_none_or(|current| reason(view, &current.spec).as_ref() != Some(why));
     reason(view, spec).filter(is_new).map_or(Ok(()), |why| Err(Error::invalid(why)))

@@ -1,5 +1,6 @@
 //! Resolves the names in a spec, and converts it.
 
+use mesh_model::https::{PROXY_NAME, PROXY_NETWORK_ID, SITES_LABEL};
 use mesh_model::network::{HOST, HOST_ID, Network};
 use mesh_model::service::ServiceSpec;
 use mesh_store::Tx;
@@ -26,6 +27,11 @@ pub(super) fn resolve(tx: &mut Tx, spec: &types::ServiceSpec) -> Result<ServiceS
                 "Service cannot be explicitly attached to the ingress network \"{}\"",
                 network.spec.annotations.name
             )));
+        }
+        if network.id == PROXY_NETWORK_ID {
+            let why =
+                format!("network {PROXY_NAME} cannot be joined: the label {SITES_LABEL} leads the proxy to a service");
+            return Err(Error::invalid(why));
         }
         attachment.target = network.id.to_string();
     }
@@ -54,7 +60,7 @@ pub(super) fn check_host(spec: &types::ServiceSpec) -> Result<(), Error> {
 }
 
 /// The spec without its secrets and configs. In a dry run, those may have no ID yet.
-pub(super) fn without_payloads(mut spec: types::ServiceSpec) -> types::ServiceSpec {
+pub(crate) fn without_payloads(mut spec: types::ServiceSpec) -> types::ServiceSpec {
     if let Some(container) = &mut spec.task_template.container_spec {
         container.secrets.clear();
         container.configs.clear();

@@ -11,7 +11,7 @@ use super::auth::AuthChange;
 use super::previous_spec::{self, Origin};
 use super::resolve::resolve;
 use super::{autoscale, conflicts, data, labels, rejection, validate};
-use crate::{Code, Error, access_rules, convert, find, pushed_images, types};
+use crate::{Code, Error, access_rules, convert, find, https, pushed_images, types};
 
 /// The first cluster format with [`KeptRun`].
 const KEPT_RUNS_FORMAT: u32 = 9;
@@ -178,9 +178,11 @@ pub(super) fn replace(
         return refuse("service mode change is not allowed");
     }
     validate::health_test(&spec, Some(&service))?;
+    https::proxy::check_ports(tx, &spec, Some(&service))?;
     conflicts::check(tx, Some(service.id), &spec)?;
     conflicts::check_ingress(tx, &spec)?;
     rejection::check(tx, &spec, Some(&service))?;
+    https::check(tx, &spec, Some(&service))?;
     let before = service.clone();
     // The stored count is also raised by each repetition of a job without a schedule.
     let forced = |stored: &Service| convert::service(stored).spec.task_template.force_update;
@@ -237,9 +239,11 @@ fn roll_back(tx: &Tx, mut service: Service, now: jiff::Timestamp) -> Result<Serv
     let Some(previous) = service.previous_spec.take() else {
         return Err(Error::precondition(format!("service {} does not have a previous spec", service.id)));
     };
+    https::proxy::check_ports(tx, &previous, Some(&service))?;
     conflicts::check(tx, Some(service.id), &previous)?;
     conflicts::check_ingress(tx, &previous)?;
     rejection::check(tx, &previous, Some(&service))?;
+    https::check(tx, &previous, Some(&service))?;
     let before = std::mem::replace(&mut service.spec, *previous);
     restart_job(&mut service, now);
     service.follow_schedule(Some(&stored), now);

@@ -3,6 +3,7 @@
 mod observed;
 mod of_json;
 mod scheduled;
+mod sites;
 pub mod task_count;
 #[cfg(test)]
 mod tests;
@@ -87,7 +88,7 @@ impl Observed<'_> {
             matches!(task.status.state, TaskState::Running | TaskState::Shutdown) && !has_failed
         };
         let id = |task: Option<&Task>| task.map(|it| it.id.to_string()).unwrap_or_default();
-        Condition {
+        let mut condition = Condition {
             state,
             reason,
             running,
@@ -101,7 +102,9 @@ impl Observed<'_> {
             is_flawless: current().all(is_flawless),
             is_busy: current().any(|it| matches!(it.status.state, TaskState::Starting | TaskState::Running)),
             ..Condition::default()
-        }
+        };
+        self.add_sites(&mut condition);
+        condition
     }
 
     /// What is wrong with its tasks.

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_api_types::{Dependencies, Release, ServiceSpec};
+use mesh_model::https::SITES_LABEL;
 
 use super::World;
-use crate::spec::{is_exclusive, is_job, mounts, published, writable};
+use crate::spec::{is_exclusive, is_job, is_web_port, mounts, published, site_names, writable};
 
 /// The services that wait for one of `unready`, and those that depend on them.
 pub fn blocked<'a>(dependencies: &'a Dependencies, unready: &BTreeSet<&str>) -> BTreeSet<&'a str> {
@@ -100,13 +101,16 @@ pub(super) fn may_linger(spec: &ServiceSpec) -> bool {
     !is_job(spec) && !is_exclusive(spec)
 }
 
-/// A port has one service, and a job may convert the files of the old one.
+/// A port or a site has one service, and a job may convert the files of the old one.
 fn may_obstruct(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     shares_port(old, new) || writable(old).any(|own| mounts(new).any(|it| it.source == own.source))
 }
 
 fn shares_port(old: &ServiceSpec, new: &ServiceSpec) -> bool {
-    published(old).any(|port| published(new).any(|it| it.published_port == port.published_port))
+    let ports = |spec| published(spec).map(|port| port.published_port);
+    let takes_web_ports = !old.labels.contains_key(SITES_LABEL) && new.labels.contains_key(SITES_LABEL);
+    let has_same_site = || !BTreeSet::from_iter(site_names(old)).is_disjoint(&site_names(new).collect());
+    ports(old).any(|port| ports(new).any(|it| it == port) || takes_web_ports && is_web_port(port)) || has_same_site()
 }
 
 /// The last part of the image's name, without tag or digest.

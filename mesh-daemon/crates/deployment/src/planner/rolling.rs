@@ -12,7 +12,7 @@ use super::rules::{rule_of, widen, with_rule};
 use super::step::{Stage, Verdict};
 use super::{Change, Live, Planner, Purpose, Timers, Turn, order, submitted};
 use crate::condition::is_one_shot;
-use crate::spec::{is_job, protocol, published};
+use crate::spec::{is_job, is_web_port, protocol, published, site_names, without_sites};
 
 /// How long a rollback waits for the present attempt of a job that it removes. A migration must not be cut off.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -98,26 +98,35 @@ impl<'a> Planner<'a> {
         Some(())
     }
 
-    /// Unpublishes the ports that the `next` services take from others. The API refuses a port that is in use, and no order of updates
+    /// Unpublishes the ports and sites that the `next` services take from others. The API refuses a port that is in use, and no order of updates
     /// could swap two. Ingress ports change without a restart. None once all are free.
     fn release_ports(&self, next: &[&ServiceSpec]) -> Turn {
         let wanted = next.iter().flat_map(|spec| published(spec).map(move |port| (spec, port)));
         let takers =
             BTreeMap::from_iter(wanted.map(|(spec, port)| ((protocol(port), port.published_port), (&spec.name, port))));
+        let site_takers =
+            BTreeMap::from_iter(next.iter().flat_map(|spec| site_names(spec).map(|site| (site, &spec.name))));
         let mut changes: Turn = None;
         for (name, Live { service, .. }) in
             self.world.services.iter().filter(|(name, _)| self.progress.pass.steps.contains_key(*name))
         {
             let moves = |port: &PortConfig| {
                 let taker = takers.get(&(protocol(port), port.published_port));
-                taker.is_some_and(|(taker, its)| {
-                    *taker != name && (its.publish_mode != "host" || port.publish_mode != "host")
-                })
+                let goes_to_proxy =
+                    !site_takers.is_empty() && protocol(port) == "tcp" && is_web_port(port.published_port);
+                goes_to_proxy
+                    || taker.is_some_and(|(taker, its)| {
+                        *taker != name && (its.publish_mode != "host" || port.publish_mode != "host")
+                    })
             };
             if published(&service.spec).any(moves) {
                 let mut spec = Box::new(service.spec.clone());
                 spec.endpoint_spec.iter_mut().for_each(|endpoint| endpoint.ports.retain(|port| !moves(port)));
                 changes.get_or_insert_default().push(Change::Put(spec, Purpose::Ports, None));
+            } else if let Some(spec) =
+                without_sites(&service.spec, |site| site_takers.get(site).is_some_and(|taker| *taker != name))
+            {
+                changes.get_or_insert_default().push(Change::Put(spec.into(), Purpose::Ports, None));
             } else if service.endpoint.ports.iter().any(moves) {
                 changes.get_or_insert_default();
             }
@@ -186,6 +195,7 @@ impl<'a> Planner<'a> {
                 if live.condition.reason == ServiceReason::NoEligibleNode {
                     self.progress.warn(format!("Service {name} has no tasks: no node meets its constraints"));
                 }
+                live.condition.notices.iter().for_each(|notice| self.progress.warn(format!("WARNING: {notice}")));
                 let policy = live.service.spec.task_template.restart_policy.as_ref();
                 if live.condition.is_busy
                     && policy.is_some_and(|it| it.condition == "none")

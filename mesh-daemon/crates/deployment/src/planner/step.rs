@@ -14,6 +14,8 @@ use crate::spec::{count, is_job, is_rolled_back, monitor};
 const UNSCHEDULABLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A node whose daemon is away has returned, or is down, after the longest restart grace period.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(130);
+/// The leader asks again about a site that is down within this time, and a proxy is restarted.
+const SITE_TIMEOUT: Duration = Duration::from_secs(8);
 /// A global service has its tasks within this time.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -153,6 +155,9 @@ impl Step {
             _ if condition.is_paused && condition.error.is_empty() => Duration::from_secs(1),
             _ if condition.is_paused => Duration::ZERO,
             ServiceReason::GivenUp | ServiceReason::Exited => Duration::ZERO,
+            // An update that is rolled back says so itself.
+            ServiceReason::ServerErrors if self.is_changed && update.state != "updating" => Duration::ZERO,
+            ServiceReason::SiteDown => SITE_TIMEOUT,
             // A job follows its restart policy.
             ServiceReason::CrashLoop if !is_job(&service.spec) && !self.is_earlier(&condition.last_crash) => {
                 Duration::ZERO
@@ -246,6 +251,8 @@ fn a_service_must_stay_ready_and_may_not_wait_for_ever() {
         (" ", json!({"State": "failed", "Reason": "no_address"}), "30 Failed"),
         (" ", json!({"State": "failed", "Reason": "crash_loop"}), "0 Failed"),
         (" ", json!({"State": "failed", "Reason": "no_node"}), "30 Failed"),
+        (" ", json!({"State": "failed", "Reason": "site_down"}), "8 Failed"),
+        ("completed new", json!({"State": "degraded", "Reason": "server_errors"}), "0 Failed"),
         (" ", json!({"State": "failed", "Reason": "node_away"}), "130 Failed"),
         (" ", json!({"State": "failed", "Reason": "home_away"}), "201 Failed"),
         (" ", json!({"State": "failed", "Reason": "crash_loop", "LastCrash": "new"}), "0 Failed"),

@@ -5,6 +5,7 @@ mod import;
 pub mod nodes;
 mod probes;
 pub mod services;
+pub mod sites;
 mod swarm;
 #[cfg(test)]
 mod tests;

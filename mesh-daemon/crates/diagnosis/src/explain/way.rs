@@ -6,6 +6,7 @@ use std::sync::Arc;
 use mesh_base::access_rule::ALLOW_LABEL;
 use mesh_base::finding::{Finding, Level};
 use mesh_base::kinship::Kinship;
+use mesh_model::https::PROXY_ID;
 use mesh_model::id::NetworkId;
 use mesh_model::inspection::Inspections;
 use mesh_model::network::Network;
@@ -55,6 +56,11 @@ impl Way {
         to: &str,
         port: Option<(Protocol, u16)>,
     ) -> Result<Self, DeadEnd> {
+        if source.as_ref().is_some_and(|party| party.service.id == PROXY_ID) {
+            let found =
+                "not checked: the proxy reaches the tasks of sites in a network of its own, whatever their rules";
+            return Err(Finding::warning("network", found, "see `meshctl site ls`").into());
+        }
         let of_task = || view.tasks().iter().find(|task| task.service_id.is_some() && task.name() == to);
         let of_task = || task_address(of_task()?, source.as_ref());
         if let Some(address) = parse_address(to).or_else(of_task) {

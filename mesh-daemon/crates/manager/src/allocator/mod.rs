@@ -15,6 +15,7 @@ use std::ops::RangeInclusive;
 
 use mesh_base::cidr::Cidr;
 use mesh_model::cluster::Cluster;
+use mesh_model::https::PROXY_NETWORK_ID;
 use mesh_model::id::{NetworkId, ServiceId, TaskId};
 use mesh_model::network::{IpamConfig, Network, Subnet, VNI_OPTION, Vni};
 use mesh_model::service::{Endpoint, EndpointMode, Protocol, Service, ServiceMode, Vip};
@@ -315,7 +316,7 @@ impl Allocator {
         Ok(Some(Endpoint { spec: service.spec.endpoint.clone(), ports, vips, most_tasks, ..Endpoint::default() }))
     }
 
-    /// The networks in which the service needs a VIP: its own, plus ingress if it publishes ports.
+    /// The networks in which the service needs a VIP: its own, ingress if it publishes ports, and that of the proxies if it has sites.
     fn networks_with_vip(&self, service: &Service) -> Vec<NetworkId> {
         if service.spec.endpoint.mode == EndpointMode::Dnsrr {
             return Vec::new();
@@ -324,12 +325,13 @@ impl Allocator {
         let has_addresses = |network: &NetworkId| self.networks.get(network).is_some_and(|of| !of.subnets.is_empty());
         let mut networks: Vec<_> = own.filter(has_addresses).collect();
         networks.extend(self.ingress.filter(|_| service.publishes()));
+        networks.extend(Some(PROXY_NETWORK_ID).filter(has_addresses).filter(|_| service.spec.has_sites()));
         networks.dedup();
         networks
     }
 
     /// Allocates a task's addresses in the networks of its spec, plus ingress if its service publishes ports and no
-    /// other network has egress.
+    /// other network has egress. That of the proxies comes last, and leads nowhere else: a task without other networks gets ingress with it.
     pub fn allocate_task(
         &mut self,
         task: &Task,
@@ -345,14 +347,16 @@ impl Allocator {
             task.spec.networks.clone()
         };
         let is_internal = |id: &NetworkId| self.networks.get(id).is_some_and(|given| given.internal);
-        if service.is_some_and(Service::publishes) && wanted.iter().all(|network| is_internal(&network.network_id)) {
-            wanted.extend(self.ingress.map(|network_id| NetworkAttachmentSpec {
-                network_id,
-                aliases: Vec::new(),
-                driver_options: BTreeMap::new(),
-                addresses: Vec::new(),
-            }));
-        }
+        let is_proxied = service.is_some_and(Service::needs_proxy_network);
+        let needs_ingress = is_proxied && wanted.is_empty()
+            || service.is_some_and(Service::publishes) && wanted.iter().all(|network| is_internal(&network.network_id));
+        let implied = self.ingress.filter(|_| needs_ingress).into_iter().chain(is_proxied.then_some(PROXY_NETWORK_ID));
+        wanted.extend(implied.map(|network_id| NetworkAttachmentSpec {
+            network_id,
+            aliases: Vec::new(),
+            driver_options: BTreeMap::new(),
+            addresses: Vec::new(),
+        }));
         self.release(AddressOwner::Task(task.id), &[]);
         let mut attachments: Vec<NetworkAttachment> = Vec::new();
         for spec in wanted {
@@ -526,7 +530,8 @@ fn allocate_subnets(
     let has = |is_v4: bool| given.iter().any(|subnet: &Subnet| subnet.subnet.address.is_ipv4() == is_v4);
     let (v4, v6) = (network.spec.ipv4 && !has(true), network.spec.ipv6 && !has(false));
     if v4 {
-        let found = if network.spec.ingress { subnets.allocate_ingress() } else { subnets.allocate_v4(skipped) };
+        let is_shared = network.spec.ingress || network.id == PROXY_NETWORK_ID;
+        let found = if is_shared { subnets.allocate_ingress() } else { subnets.allocate_v4(skipped) };
         given.push(subnet(found.ok_or(AllocateError::PoolsExhausted)?, None)?);
     }
     if v6 {

@@ -13,6 +13,8 @@ use mesh_model::assignment::{
 };
 use mesh_model::cluster::{Cluster, ESP_UDP_PORT_LABEL, esp_udp_port, tunnel_tso};
 use mesh_model::host_names::host_names;
+use mesh_model::https::certificate::{Certificate, ServedCertificate};
+use mesh_model::https::{PROXY_ID, PROXY_NETWORK_ID};
 use mesh_model::id::{NetworkId, NodeId, TaskId};
 use mesh_model::meta::Labels;
 use mesh_model::network::Network;
@@ -50,7 +52,8 @@ fn service_topics(service: &Service) -> Vec<Topic> {
         return vec![Topic::All];
     }
     let networks = specs().flat_map(|spec| spec.networks()).map(|network| Topic::Network(network.network_id));
-    distinct(networks.chain([Topic::Service(service.id)]).collect())
+    let proxies = specs().any(|spec| spec.has_sites()).then_some(Topic::Network(PROXY_NETWORK_ID));
+    distinct(networks.chain(proxies).chain([Topic::Service(service.id)]).collect())
 }
 
 /// The ports that a task has in host mode, if it has a rule. Every node then needs them, to refuse its own tasks there. `before` has the
@@ -109,6 +112,7 @@ impl AssignmentSet {
             ItemKey::Member(id) => view.nodes().get(id).is_none(),
             ItemKey::Service(id) => view.services().get(id).is_none(),
             ItemKey::Backend(id) | ItemKey::Task(id) => view.tasks().get(id).is_none(),
+            ItemKey::Certificate(id) => view.certificates().get(id).is_none(),
             ItemKey::Encryption => view.cluster().is_none(),
         };
         for key in Vec::from_iter(self.feed.keys().filter(is_removed)) {
@@ -125,6 +129,7 @@ impl AssignmentSet {
         view.nodes().iter().for_each(|node| self.node(view, node));
         view.services().iter().for_each(|service| self.service(view, service));
         view.tasks().iter().for_each(|task| self.task(view, task));
+        view.certificates().iter().for_each(|certificate| self.certificate(certificate));
     }
 
     /// Raises the version above those of all previous leaders, so that an acknowledgement to one of them does not count here.
@@ -152,6 +157,8 @@ impl AssignmentSet {
                     self.feed.remove(ItemKey::Task(task.id));
                     self.draining.remove(&task.id);
                 }
+                (Event::Removed(_), AnyObject::Certificate(gone)) => self.feed.remove(ItemKey::Certificate(gone.id)),
+                (_, AnyObject::Certificate(certificate)) => self.certificate(certificate),
                 (Event::Changed { .. }, AnyObject::Network(network)) => {
                     self.network(network);
                     // Its rule decides who must know them.
@@ -217,6 +224,16 @@ impl AssignmentSet {
             is_rehearsal: cluster.is_rehearsal(),
         };
         self.feed.put(ItemKey::Encryption, &[Topic::All], Some(Item::Encryption(settings)));
+    }
+
+    /// Only the nodes of the proxy get keys.
+    fn certificate(&mut self, Certificate { id, issued, .. }: &Certificate) {
+        let served = issued.as_ref().map(|issued| ServedCertificate {
+            id: *id,
+            chain: issued.chain.clone(),
+            key: issued.key.clone(),
+        });
+        self.feed.put(ItemKey::Certificate(*id), &[Topic::Service(PROXY_ID)], served.map(Item::Certificate));
     }
 
     fn network(&mut self, network: &Network) {

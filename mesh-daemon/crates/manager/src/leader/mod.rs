@@ -5,6 +5,7 @@
 pub mod deployments;
 mod former_hostnames;
 mod handover;
+mod https;
 mod import;
 mod maintenance;
 mod moves;
@@ -116,6 +117,9 @@ impl Leader {
             self.supervised("the leader's rotation of the root CA", || term.run(rotation::RootRotation)),
             self.supervised("the leader's rotation of keys", || term.run(maintenance::KeyRotation)),
             self.supervised("the leader's removal of expired objects", || term.run(maintenance::Expiry)),
+            self.supervised("the leader's provision for sites", || term.run(https::Provision)),
+            self.supervised("the leader's orders of certificates", || term.run(https::Ordering::default())),
+            self.supervised("the leader's supervision of sites", || term.run(https::Supervision::default())),
             self.supervised("the leader's autoscaler", move || async move {
                 Ok(autoscaler::lead(&self.store, term.number, &self.clock, self.dispatcher.loads()).await?)
             }),

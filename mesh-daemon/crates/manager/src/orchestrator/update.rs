@@ -38,11 +38,11 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
     }
     let is_rollback = state == Some(UpdateState::RollbackStarted);
     let config = service.update_config();
-    if let Some(failed) = progress.failed {
-        let failed = failed.to_string();
-        if act_on_failure(view, service, &config, is_rollback, &failed, context.now, plan) {
-            return;
-        }
+    let crash = progress.failed.map(|task| format!("due to failure or early termination of task {task}"));
+    if let Some(cause) = crash.or_else(|| service.bad_release().map(|found| format!("because {found}")))
+        && act_on_failure(view, service, &config, is_rollback, &cause, context.now, plan)
+    {
+        return;
     }
     let pending: Vec<_> = slots.iter().copied().filter(|slot| is_in_progress(view, service, slot)).collect();
     for slot in &pending {
@@ -68,11 +68,11 @@ fn act_on_failure(
     service: &Service,
     config: &UpdateConfig,
     is_rollback: bool,
-    task: &str,
+    cause: &str,
     now: Timestamp,
     plan: &mut Plan,
 ) -> bool {
-    let why = |what: &str| format!("{what} due to failure or early termination of task {task}");
+    let why = |what: &str| format!("{what} {cause}");
     let pause = |state, what: &str| {
         let started_at = service.update_status.as_ref().and_then(|status| status.started_at);
         set_status(service, UpdateStatus { state, started_at, completed_at: Some(now), message: why(what) })

@@ -108,6 +108,8 @@ const ROUTES: &[(&str, &str, Rule)] = &[
     ("POST /mesh/deployments/*/cancel", "deployment.cancel", Audited),
     ("GET /mesh/usage", "service.usage", Open),
     ("GET /mesh/flows", "flow.list", Open),
+    ("GET /mesh/sites", "site.list", Open),
+    ("GET /mesh/sites/root", "site.root", Open),
     ("GET /mesh/names", "system.names", Open),
     // It has the errors of tasks, which may quote their output.
     ("GET /mesh/explain", "service.explain", Closed),

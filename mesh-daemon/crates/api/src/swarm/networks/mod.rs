@@ -325,6 +325,12 @@ fn retire(tx: &mut Tx, network: &Network) -> Result<(), Error> {
 /// As in SwarmKit, services block the removal but their terminating tasks do not.
 fn check_unused(tables: &Tables, network: &Network) -> Result<(), Error> {
     let id = network.id;
+    if id == mesh_model::https::PROXY_NETWORK_ID {
+        let name = &network.spec.annotations.name;
+        return Err(Error::precondition(format!(
+            "network {name} belongs to the proxy, and goes by itself after the last site"
+        )));
+    }
     if let Some(service) = tables.services().by_key(Key::Network(id)).next() {
         return Err(Error::precondition(format!("network {id} is in use by service {}", service.id)));
     }

@@ -23,7 +23,7 @@ use mesh_model::schedule::SCHEDULE_LABEL;
 use mesh_model::service::{Service, ServiceMode};
 use mesh_volume::Survey;
 
-use super::json_cache;
+use super::{json_cache, sites};
 use crate::http::body;
 use crate::http::error::Error;
 use crate::http::query::Params;
@@ -85,6 +85,7 @@ pub(crate) async fn create(
     // "Not a manager" takes precedence over validation errors.
     let view = api.store()?.view();
     let spec = services::complete(&view, spec, api.node.random())?;
+    sites::check_snippet(&api, &view, &spec).await?;
     let id = ServiceId::from_u128(api.node.random());
     let found = api.nodes().survey_for(&view, &[(id, &spec)]).await;
     let now = api.node.now();
@@ -103,7 +104,9 @@ fn warnings(api: &ApiContext, name: &str) -> Vec<String> {
 
 pub(crate) async fn dry_run(State(api): Api, body: Body) -> Result<StatusCode, Error> {
     let spec = body::parse(&body::read(body).await?)?;
-    services::check(&api.store()?.view(), spec)?;
+    let view = api.store()?.view();
+    sites::check_snippet(&api, &view, &spec).await?;
+    services::check(&view, spec)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -128,6 +131,9 @@ pub(crate) async fn update(
     let purpose = purposes.into_iter().find(|(name, _)| params.flag(name)).map(|(_, purpose)| purpose);
     let view = api.store()?.view();
     let intent = if is_rollback { Intent::RollBack } else { Intent::Replace(purpose) };
+    if !is_rollback {
+        sites::check_snippet(&api, &view, &spec).await?;
+    }
     let update = Update::new(&view, &name, version, spec, intent, auth)?;
     let found = match update.surveyed_spec() {
         Some(surveyed) => api.nodes().survey_for(&view, &[surveyed]).await,

@@ -195,6 +195,17 @@ function showNodes({ nodes, loads, findings, isStale }) {
   }));
 }
 
+function showSites({ sites = [] }) {
+  const kinds = { valid: 'good', pending: 'live', expiring: 'warn', missing: 'bad', expired: 'bad' };
+  const all = sites.filter((it) => [it.name, it.service].some(isWanted));
+  const rowsOf = (site) => (site.replicas.length ? site.replicas : [['-', '-', '-', '-']]).map((figures, at) => [
+    ...(at ? ['', '', ''] : [site.name, badge(kinds[site.state] ?? 'idle', site.state), site.end.slice(0, 10)]), ...figures]);
+  const rows = all.flatMap(rowsOf);
+  show('sites', rows.length > 0 && [
+    h('h2', {}, 'Sites', h('small', {}, rows.length > MAX_ROWS ? `${MAX_ROWS} of ${rows.length} rows: filter for the others` : 'requests of the last minute')),
+    h('article', {}, table(['Site', 'Certificate', 'Expires', 'Replica', 'Requests', '5xx', 'Latency'], rows.slice(0, MAX_ROWS)))]);
+}
+
 function showVolumes({ volumes, isStale }) {
   const kinds = { bound: 'good', assigned: 'live', moving: 'live', missing: 'bad', diverged: 'bad', unverified: 'warn' };
   const state = (it) => (isStale ? badge('idle', 'unknown') : it.isAway ? badge(it.services.length ? 'bad' : 'idle', 'node down') : badge(kinds[it.state] ?? 'idle', it.state || 'no service'));
@@ -249,7 +260,7 @@ function render() {
   const running = picture.tasks.filter((task) => task.state === 'running').length;
   $('summary').textContent = [count(picture.nodes.length, 'node'), count(picture.services.length, 'service'), count(running, 'task')].join(' · ');
   $('summary').title = picture.host;
-  [showTrouble, showServices, showNodes, showLoad, showVolumes, showStacks, showDetails].forEach((part) => part(picture));
+  [showTrouble, showServices, showNodes, showSites, showLoad, showVolumes, showStacks, showDetails].forEach((part) => part(picture));
 }
 
 async function showLogs() {

@@ -3,6 +3,8 @@
 //! A node holds [`Assignments`], and the leader updates them with [`Batch`]es. For tasks of other nodes they contain
 //! only addressing.
 
+mod decoding;
+
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::num::{NonZeroU16, NonZeroU32};
@@ -11,13 +13,14 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use mesh_base::cidr::Cidr;
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
 
+pub use self::decoding::UnknownItem;
 use super::cluster::{PublishedAt, RecoveryProof};
 use super::encryption::{Encrypt, Onset, is_public};
 use super::endpoint::{Endpoint, EndpointMode, Port};
 use super::firewall::Rules;
-use super::id::{NetworkId, NodeId, ServiceId, TaskId};
+use super::https::certificate::ServedCertificate;
+use super::id::{CertificateId, NetworkId, NodeId, ServiceId, TaskId};
 use super::meta::Labels;
 use super::network::Network;
 use super::node::{NodeDescription, Role};
@@ -298,6 +301,8 @@ pub enum ItemKey {
     Backend(TaskId),
     /// A task of this node.
     Task(TaskId),
+    /// A certificate, if the node has a proxy.
+    Certificate(CertificateId),
     /// The settings of tunnels, under the name that released versions know.
     Encryption,
 }
@@ -316,6 +321,8 @@ pub enum Item {
     Backend(Backend),
     /// A task of this node.
     Task(Box<AssignedTask>),
+    /// A certificate, if the node has a proxy.
+    Certificate(ServedCertificate),
     /// The settings of tunnels, under the name that released versions know.
     Encryption(TunnelSettings),
     /// An update of a task that this node already has.
@@ -339,6 +346,7 @@ impl Item {
             Self::Service(service) => ItemKey::Service(service.id),
             Self::Backend(backend) => ItemKey::Backend(backend.id),
             Self::Task(assigned) => ItemKey::Task(assigned.task.id),
+            Self::Certificate(certificate) => ItemKey::Certificate(certificate.id),
             Self::Encryption(_) => ItemKey::Encryption,
             Self::Progress { id, .. } => ItemKey::Task(*id),
         }
@@ -360,81 +368,6 @@ pub struct Batch {
     pub differing: Option<Vec<u16>>,
 }
 
-/// An item from a newer manager that this version cannot decode.
-#[derive(Debug)]
-pub struct UnknownItem {
-    /// Its key, if that can be decoded.
-    pub key: Option<ItemKey>,
-    /// The decoding error.
-    pub error: serde_json::Error,
-}
-
-/// A [`Batch`] with undecoded items.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct RawBatch<'a> {
-    #[serde(borrow)]
-    set: Vec<&'a RawValue>,
-    #[serde(borrow)]
-    gone: Vec<&'a RawValue>,
-    more: bool,
-    differing: Option<Vec<u16>>,
-}
-
-impl Batch {
-    /// Decodes item by item, so that an unknown item does not fail the batch.
-    ///
-    /// # Errors
-    ///
-    /// If the JSON is not a batch.
-    pub fn read(json: &[u8]) -> Result<(Self, Vec<UnknownItem>), serde_json::Error> {
-        let RawBatch { set, gone, more, differing } = serde_json::from_slice(json)?;
-        let (mut batch, mut unread) = (Self { more, differing, ..Self::default() }, Vec::new());
-        for item in set {
-            match serde_json::from_str(item.get()) {
-                Ok(item) => batch.set.push(item),
-                Err(error) => unread.push(UnknownItem { key: key_of(item), error }),
-            }
-        }
-        for key in gone {
-            match serde_json::from_str(key.get()) {
-                Ok(key) => batch.gone.push(key),
-                // An item of an unknown kind was never stored.
-                Err(error) => unread.push(UnknownItem { key: None, error }),
-            }
-        }
-        Ok((batch, unread))
-    }
-}
-
-/// Decodes only the key of an item.
-fn key_of(item: &RawValue) -> Option<ItemKey> {
-    #[derive(Deserialize)]
-    struct Named<Id> {
-        id: Id,
-    }
-    #[derive(Deserialize)]
-    struct Task {
-        task: Named<TaskId>,
-    }
-    #[derive(Deserialize)]
-    #[serde(rename_all = "lowercase")]
-    enum Kind {
-        Network(Named<NetworkId>),
-        Member(Named<NodeId>),
-        Service(Named<ServiceId>),
-        Backend(Named<TaskId>),
-        Task(Task),
-    }
-    match serde_json::from_str(item.get()).ok()? {
-        Kind::Network(network) => Some(ItemKey::Network(network.id)),
-        Kind::Member(member) => Some(ItemKey::Member(member.id)),
-        Kind::Service(service) => Some(ItemKey::Service(service.id)),
-        Kind::Backend(backend) => Some(ItemKey::Backend(backend.id)),
-        Kind::Task(assigned) => Some(ItemKey::Task(assigned.task.id)),
-    }
-}
-
 /// A node's current assignments. A clone shares their memory, so it costs little, and so does a comparison with it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -449,6 +382,9 @@ pub struct Assignments {
     pub backends: OrdMap<TaskId, Backend>,
     /// The tasks of this node.
     pub tasks: OrdMap<TaskId, AssignedTask>,
+    /// The certificates of sites, if this node has a proxy.
+    #[serde(skip_serializing_if = "OrdMap::is_empty")]
+    pub certificates: OrdMap<CertificateId, ServedCertificate>,
     /// The settings of tunnels, under the name that released versions know.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encryption: Option<TunnelSettings>,
@@ -458,12 +394,13 @@ impl Assignments {
     /// The batch that turns `older` into these.
     #[must_use]
     pub fn changes_since(&self, older: &Self) -> Batch {
-        let Self { networks, members, services, backends, tasks, encryption } = self;
+        let Self { networks, members, services, backends, tasks, certificates, encryption } = self;
         let keys = (changed_keys(&older.networks, networks).map(ItemKey::Network))
             .chain(changed_keys(&older.members, members).map(ItemKey::Member))
             .chain(changed_keys(&older.services, services).map(ItemKey::Service))
             .chain(changed_keys(&older.backends, backends).map(ItemKey::Backend))
             .chain(changed_keys(&older.tasks, tasks).map(ItemKey::Task))
+            .chain(changed_keys(&older.certificates, certificates).map(ItemKey::Certificate))
             .chain((older.encryption != *encryption).then_some(ItemKey::Encryption));
         let mut batch = Batch::default();
         for key in keys {
@@ -482,6 +419,7 @@ impl Assignments {
             ItemKey::Service(id) => Item::Service(Box::new(self.services.get(&id)?.clone())),
             ItemKey::Backend(id) => Item::Backend(self.backends.get(&id)?.clone()),
             ItemKey::Task(id) => Item::Task(Box::new(self.tasks.get(&id)?.clone())),
+            ItemKey::Certificate(id) => Item::Certificate(self.certificates.get(&id)?.clone()),
             ItemKey::Encryption => Item::Encryption(self.encryption?),
         })
     }
@@ -539,6 +477,7 @@ impl Assignments {
                 ItemKey::Service(id) => drop(self.services.remove(&id)),
                 ItemKey::Backend(id) => drop(self.backends.remove(&id)),
                 ItemKey::Task(id) => drop(self.tasks.remove(&id)),
+                ItemKey::Certificate(id) => drop(self.certificates.remove(&id)),
                 ItemKey::Encryption => self.encryption = None,
             }
         }
@@ -549,6 +488,7 @@ impl Assignments {
                 Item::Service(service) => drop(self.services.insert(service.id, *service)),
                 Item::Backend(backend) => drop(self.backends.insert(backend.id, backend)),
                 Item::Task(assigned) => drop(self.tasks.insert(assigned.task.id, *assigned)),
+                Item::Certificate(certificate) => drop(self.certificates.insert(certificate.id, certificate)),
                 Item::Encryption(encryption) => self.encryption = Some(encryption),
                 Item::Progress { id, progress, drained } => {
                     if let Some(assigned) = self.tasks.get_mut(&id) {
