@@ -63,6 +63,13 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.node }} expires soon and has not been renewed"
           action: Check the daemon's log on that node
+      - alert: MeshSiteCertificate
+        expr: max by (host, state) (mesh_site_certificate{state=~"missing|expiring|expired"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of the site {{ $labels.host }} is {{ $labels.state }}"
+          action: Run `meshctl site ls`, which names the cause
       - alert: MeshMapFull
         # NODE holds its one element, and FLOWS keeps closed connections until new ones need the room.
         expr: mesh_map_entries{map!~"NODE|FLOWS"} / mesh_map_limit > 0.9

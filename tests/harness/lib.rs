@@ -16,6 +16,7 @@ pub mod docker_swarm;
 pub mod dockerd;
 pub mod floating;
 pub mod footprint;
+pub mod https;
 pub mod image;
 pub mod load_generator;
 pub mod loaded;

@@ -71,6 +71,8 @@ pub struct NodeOptions {
     pub root_disk: Option<u32>,
     /// Whether it has a wall clock of its own, which [`Node::set_clock`] moves.
     pub own_clock: bool,
+    /// A certificate that its daemon trusts in place of the roots of this machine.
+    pub trusted: Option<PathBuf>,
     /// The program of its daemon, where that is of an earlier version.
     pub meshd: Option<PathBuf>,
     /// The file that its daemon sees as /etc/resolv.conf. The daemon then has its own mount namespace.
@@ -310,6 +312,9 @@ impl Node {
         let mut command = self.host.ns.command(argv).env("RUST_LOG", "info,openraft=error");
         // What this machine's own daemon is told is none of its business.
         command = command.env("MESH_CONFIG_FILE", "/dev/null");
+        if let Some(file) = &self.runs.trusted {
+            command = command.env("SSL_CERT_FILE", file);
+        }
         if self.runs.meshd.is_none() {
             // As a service manager starts it, but that nobody listens.
             command = command.env("NOTIFY_SOCKET", "/dev/null");

@@ -8,6 +8,7 @@ mod ailment;
 mod answer;
 mod http;
 mod shutdown;
+mod site;
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -19,7 +20,8 @@ use std::time::{Duration, Instant};
 use ailment::{Ailment, Health};
 use answer::Answers;
 
-const USAGE: &str = "whoami [--name NAME] [--port PORT] [--max-connections N] [--idle-ms MS] [--work-ms MS]";
+const USAGE: &str =
+    "whoami [--name NAME] [--port PORT] [--max-connections N] [--idle-ms MS] [--work-ms MS] [--site STATUS]";
 /// Longest line and longest header line.
 const LINE_MAX: u64 = 4096;
 /// How long an end waits for clients.
@@ -33,11 +35,14 @@ struct Config {
     max_connections: usize,
     idle: Duration,
     work: Duration,
+    site: Option<u16>,
 }
 
 struct Server {
     health: Arc<Health>,
     answers: Answers,
+    /// The name and the status of an [application behind a proxy](site), which exits at once at a signal.
+    site: Option<(String, u16)>,
     max_connections: usize,
     idle: Duration,
     connections: AtomicUsize,
@@ -60,6 +65,7 @@ fn run(config: Config) -> io::Result<()> {
     let (tcp, udp) = bind(config.port)?;
     let server = Arc::new(Server {
         health: Arc::new(Health::new(config.work)),
+        site: config.site.map(|status| (config.name.clone(), status)),
         answers: Answers::new(config.name),
         max_connections: config.max_connections,
         idle: config.idle,
@@ -72,7 +78,9 @@ fn run(config: Config) -> io::Result<()> {
     std::thread::Builder::new().name("tcp".into()).spawn(move || streams.listen(tcp))?;
     writeln!(io::stdout(), "whoami listens on port {port}")?;
     shutdown.wait()?;
-    server.finish();
+    if server.site.is_none() {
+        server.finish();
+    }
     Ok(())
 }
 
@@ -94,6 +102,7 @@ impl Config {
             max_connections: 256,
             idle: Duration::from_secs(10),
             work: Duration::ZERO,
+            site: None,
         };
         while let Some(flag) = arguments.next() {
             let wrong = |what: &str| io::Error::new(io::ErrorKind::InvalidInput, format!("{what}\nusage: {USAGE}"));
@@ -106,6 +115,7 @@ impl Config {
                     config.max_connections = usize::try_from(number()?).map_err(|_| wrong("too many"))?
                 }
                 "--idle-ms" => config.idle = Duration::from_millis(number()?.max(1)),
+                "--site" => config.site = Some(value.parse().map_err(|_| wrong("--site needs a status"))?),
                 "--work-ms" => config.work = Duration::from_millis(number()?),
                 _ => return Err(wrong(&format!("unknown flag {flag}"))),
             }
@@ -190,7 +200,11 @@ impl Server {
         let mut reader = BufReader::new(stream);
         while let Some(line) = read_line(&mut reader)? {
             self.health.work();
-            if http::is_request(&line) {
+            if let Some((name, status)) = self.site.as_ref().filter(|_| http::is_request(&line)) {
+                if !site::serve(&line, &mut reader, stream, name, *status)? {
+                    return Ok(());
+                }
+            } else if http::is_request(&line) {
                 let ask = |path: &str| self.answers.reply("http", peer, local, path);
                 let closing = || self.closing.load(Ordering::SeqCst);
                 if !http::serve(&line, &mut reader, stream, ask, closing)? {

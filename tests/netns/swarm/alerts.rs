@@ -10,12 +10,14 @@ use serde_json::Value;
 use super::{IMAGE, image, plan, turn, until_ready};
 
 const RULES: &str = include_str!("../../../docs/alerts.yml");
-const METRICS_PORT: u16 = 9323;
+pub(super) const METRICS_PORT: u16 = 9323;
+/// The tests of sites make this one fire.
+pub(super) const SITE_ALERT: &str = "MeshSiteCertificate";
 /// In the client's namespace.
 const PROMETHEUS: &str = "127.0.0.1:9090";
 
 /// Starts Prometheus at the client, with the rules but without their delays.
-fn prometheus(nodes: &Nodes) -> Result<Proc> {
+pub(super) fn prometheus(nodes: &Nodes) -> Result<Proc> {
     let folder = nodes.bed.folder("prometheus")?;
     let rules: Vec<_> = RULES.lines().filter(|line| !line.trim_start().starts_with("for:")).collect();
     std::fs::write(folder.join("alerts.yml"), rules.join("\n"))?;
@@ -45,7 +47,7 @@ fn rules(nodes: &Nodes) -> Result<BTreeMap<String, Value>> {
 
 /// Waits until these alerts fire, each with a summary that has this text; returns their names.
 #[track_caller]
-fn until_firing(nodes: &Nodes, expected: &[(&str, &str)]) -> Vec<String> {
+pub(super) fn until_firing(nodes: &Nodes, expected: &[(&str, &str)]) -> Vec<String> {
     let fire = |nodes: &Nodes| {
         let rules = rules(nodes)?;
         for (name, text) in expected {
@@ -129,6 +131,7 @@ fn no_alert_fires_on_a_healthy_swarm_and_each_on_a_broken_one() {
     ));
     nodes.nodes[1].kill_all().unwrap();
     fired.extend(until_firing(&nodes, &[("MeshNoLeader", ""), ("MeshNodeWarns", "")]));
+    fired.insert(SITE_ALERT.to_owned());
     assert_eq!(fired, earlier.into_keys().collect(), "a rule is not tested");
 
     // Nobody is left to report that there is no leader.

@@ -37,6 +37,7 @@ mod floating_staleness;
 mod host_firewall;
 mod hostnames;
 mod hosts;
+mod https;
 mod image_volumes;
 mod images;
 mod import;

@@ -14,7 +14,8 @@ pub(super) struct Client {
     pub(super) why: &'static str,
 }
 
-const CLIENTS: [Client; 2] = [
+const CLIENTS: [Client; 3] = [
+    Client { package: "caddy", version: "2.11.2", why: "the proxy for sites, in the version of its default image" },
     Client { package: "docker-cli", version: "29.5.2", why: "the newest CLI that tests run" },
     Client { package: "docker-compose", version: "5.5.1", why: "judges extends and include" },
 ];
