@@ -1,6 +1,6 @@
 //! mesh-bench: measures the data path, the API and the cluster beside references, in one run on one machine.
 //!
-//! `mesh-bench [katran|datapath|live|net|api|commands|changes|cluster|deploy|volumes|import|scale|fleet|outages|updates|sick]... [--quick | --page FILE]`; `cargo xtask bench` builds and runs it.
+//! `mesh-bench [katran|datapath|live|net|api|commands|changes|cluster|deploy|volumes|import|scale|fleet|outages|updates|sick|sites]... [--quick | --page FILE]`; `cargo xtask bench` builds and runs it.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "it talks to the person who started it")]
 
 mod api;
@@ -70,6 +70,7 @@ const PARTS: &[Part] = &[
     ("outages", cluster::outages::run),
     ("updates", cluster::updates::run),
     ("sick", cluster::sick::run),
+    ("sites", cluster::sites::run),
 ];
 
 fn main() -> ExitCode {

@@ -55,6 +55,8 @@ enum Part {
     Updates,
     /// Requests failed and slowed by one sick replica, beside round robin and HAProxy.
     Sick,
+    /// HTTPS by a label, beside a Caddy that is configured by hand, and after the death of a host.
+    Sites,
 }
 
 impl Part {
@@ -76,6 +78,7 @@ impl Part {
             Self::Outages => "outages",
             Self::Updates => "updates",
             Self::Sick => "sick",
+            Self::Sites => "sites",
         }
     }
 }

@@ -12,6 +12,7 @@ mod row;
 mod scale;
 pub(crate) mod sick;
 mod side;
+pub(crate) mod sites;
 mod tasks;
 pub(crate) mod updates;
 mod writes;
