@@ -19,27 +19,6 @@ x-backup: &backup
   secrets: [db_password, restic]
 
 services:
-  # One replica: two would each order a certificate, and get each other's challenges.
-  proxy:
-    image: caddy:2.10.2-alpine
-    ports: ["80:80", "443:443"]
-    environment:
-      DOMAIN: ${DOMAIN:?set it to the name of the site}
-      ACME_DIRECTORY: ${ACME_DIRECTORY:-https://acme-v02.api.letsencrypt.org/directory}
-    configs:
-      - {source: caddy, target: /etc/caddy/Caddyfile}
-    volumes: ["certificates:/data"]
-    healthcheck:
-      <<: *health-timing
-      # Not over HTTPS: the authority's challenge reaches only a task that is already healthy.
-      test: [CMD, wget, -qO, /dev/null, "http://127.0.0.1:8080/"]
-    deploy:
-      labels: {mesh.volumes: wait}
-      # The site needs both the proxy and the database, so it depends on one host instead of two.
-      placement: {constraints: [node.labels.db==true]}
-      update_config: {failure_action: rollback}
-      resources: {limits: {memory: 256M}}
-
   app:
     build: app
     image: shop-app
@@ -59,7 +38,7 @@ services:
       update_config: {order: start-first, failure_action: rollback, delay: 45s, monitor: 45s}
       rollback_config: {order: start-first}
       labels:
-        mesh.allow-from: shop_proxy
+        mesh.https: ${DOMAIN:?set it to the name of the site}:8000
         # Spreads the replicas again when a host has returned.
         mesh.rebalance-seconds: 60
       resources: {limits: {memory: 512M}}
@@ -134,11 +113,9 @@ networks:
 
 volumes:
   db: {name: shop-db}
-  certificates: {name: shop-certificates}
   metrics: {name: shop-metrics}
 
 configs:
-  caddy: {file: Caddyfile}
   prometheus: {file: prometheus.yml}
   alerts: {file: ../alerts.yml}
 

@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use harness::nodes::Nodes;
-use harness::{image, program};
+use harness::{https, image, program};
 
 use super::{plan, turn};
 
@@ -64,8 +64,10 @@ fn run(nodes: &Nodes, step: &Step, token: &str) -> Result<String> {
 #[test]
 fn the_tutorial_works_as_it_is_written() {
     let _turn = turn();
+    let Some(caddy) = https::caddy().unwrap() else { return };
     let [first, second] = IMAGES.map(|name| image::nginx(name, WELCOME).unwrap());
     let mut nodes = Nodes::start(&plan(2), &first).unwrap();
+    https::load_proxy(&nodes, &caddy).unwrap();
     let mut archive = Vec::new();
     second.write_tar(&mut archive).unwrap();
     for node in &nodes.nodes {

@@ -59,8 +59,9 @@ pub(super) fn the_rows_outlive_their_host(site: &mut Site, notes: &str) -> Resul
     site.nodes.move_address(FLOATING, 1)?;
     site.nodes.nodes[1].power_off(&site.nodes.bed)?;
     site.nodes.until("node2 is down", |nodes| Ok(nodes.ask(0, "/nodes/node2")?["Status"]["State"] == "down"))?;
+    site.request("version", "")?;
+    ensure!(site.authority.orders()? == 1, "the certificate was ordered again");
     site.shell(&commands("After a lost host")?)?;
-    site.request("version", "--retry 40 --retry-delay 5 --retry-all-errors")?;
     ensure!(site.request("notes", "").is_err(), "the table has survived");
 
     // A migration makes tables, but no rows.

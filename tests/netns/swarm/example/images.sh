@@ -45,13 +45,6 @@ push() {
 }
 
 begin
-add_with_libraries /usr/bin/caddy
-# The public image trusts Let's Encrypt's server, and this one trusts only Pebble's.
-install -D -m 644 pebble.crt "$root/etc/ssl/certs/ca-certificates.crt"
-push caddy --cmd 'caddy run --config /etc/caddy/Caddyfile --adapter caddyfile' \
-    --env XDG_CONFIG_HOME=/config --env XDG_DATA_HOME=/data
-
-begin
 cd /usr/lib/postgresql/15
 add_with_libraries /usr/bin/setpriv "$PWD/lib/plpgsql.so" "$PWD/lib/dict_snowball.so" \
     $(printf "$PWD/bin/%s " postgres initdb pg_isready psql)

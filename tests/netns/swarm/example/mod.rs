@@ -40,19 +40,19 @@ fn the_proxy_redirects_to_https_and_keeps_its_certificate(site: &Site) -> Result
     ensure!(target == format!("https://{DOMAIN}/notes"), "{target}");
     let certificate = || site.request("version", "-w '%{certs}'");
     let before = certificate()?;
-    site.shell("meshctl service update --force shop_proxy")?;
+    site.shell("meshctl service update --force mesh-https")?;
     ensure!(before.contains("Pebble") && certificate()? == before, "the certificate has changed: {before}");
     Ok(())
 }
 
 fn only_allowed_services_reach_the_database(site: &Site) -> Result<()> {
-    site.shell("meshctl exec shop_proxy.1 nc -w 5 app 8000 -e true")?;
-    for service in ["shop_proxy", "shop_prometheus"] {
-        let attempt = site.shell(&format!("meshctl exec {service}.1 nc -w 5 db 5432 -e true"));
-        ensure!(attempt.is_err(), "{service} reaches the database");
+    site.shell("meshctl exec shop_app.1 nc -w 5 db 5432 -e true")?;
+    for (service, port) in [("db", 5432), ("app", 8000)] {
+        let attempt = site.shell(&format!("meshctl exec shop_prometheus.1 nc -w 5 {service} {port} -e true"));
+        ensure!(attempt.is_err(), "Prometheus reaches {service}");
         site.nodes.until_safe("the rule has denied it", |_| {
-            let drops = site.shell("meshctl flows --drops --service shop_db")?;
-            Ok(drops.lines().any(|line| line.starts_with(service) && line.contains("NotAllowed")))
+            let drops = site.shell(&format!("meshctl flows --drops --service shop_{service}"))?;
+            Ok(drops.lines().any(|line| line.starts_with("shop_prometheus") && line.contains("NotAllowed")))
         })?;
     }
     Ok(())
@@ -65,7 +65,7 @@ fn an_update_fails_no_request(site: &Site) -> Result<()> {
         let updating = scope.spawn(|| site.shell(&update));
         let mut answers = Vec::new();
         while !updating.is_finished() {
-            // Caddy repeats no request, so it hides no failure of the application.
+            // The proxy repeats no request that a task has read, so it hides no failure of the application.
             answers.push(site.request("notes", "--data meanwhile"));
             std::thread::sleep(REQUEST_INTERVAL);
         }

@@ -1,20 +1,9 @@
 #!/bin/sh
-# Writes the settings of Pebble, curl and restic into a copy of the example.
-# Usage: settings.sh OUTSIDE FLOATING, with the address of the authority and the repository, and that of $DOMAIN.
+# Writes the settings of curl and restic into a copy of the example.
+# Usage: settings.sh OUTSIDE FLOATING, with the address of the repository, and that of $DOMAIN. `root.crt` is the authority's root.
 set -eu
 outside=$1
 floating=$2
-
-# The certificate of Pebble's own server. Pebble makes the root of those that it issues at each start.
-openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=pebble \
-    -addext "subjectAltName=IP:$outside" -keyout pebble.key -out pebble.crt
-
-cat >pebble.json <<EOF
-{"pebble": {
-    "listenAddress": "$outside:14000", "managementListenAddress": "$outside:15000",
-    "certificate": "pebble.crt", "privateKey": "pebble.key", "httpPort": 80, "tlsPort": 443
-}}
-EOF
 
 cat >.curlrc <<EOF
 cacert = root.crt

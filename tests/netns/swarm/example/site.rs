@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use harness::clients::curl;
 use harness::floating::FLOATING;
+use harness::https::{Authority, caddy, load_proxy};
 use harness::nodes::{NodeOptions, Nodes};
 use harness::process::Proc;
 use harness::workstation::Workstation;
@@ -14,15 +15,16 @@ use serde_json::Value;
 use crate::swarm::{plan, swarm_on};
 
 pub(super) const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs");
-pub(super) const DOMAIN: &str = "shop.test";
+pub(super) const DOMAIN: &str = "shop.example.com";
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/netns/swarm/example");
-/// Time to build, to deploy and to wait for Caddy's second attempt on a busy machine.
+/// Time to build and to deploy on a busy machine.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(600);
 const SERVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The tutorial's two nodes, and a laptop with a copy of the example.
 pub(super) struct Site {
     servers: Vec<Proc>,
+    pub(super) authority: Authority,
     laptop: Workstation,
     pub(super) nodes: Nodes,
 }
@@ -31,21 +33,21 @@ impl Site {
     /// Does what the README's "Prepare" asks for.
     pub(super) fn start() -> Result<Self> {
         let arguments = ["--metrics-addr", "0.0.0.0:9323"].map(str::to_owned).to_vec();
-        let options = |_| NodeOptions { arguments: arguments.clone(), ..NodeOptions::default() };
-        let nodes = swarm_on(Testbed::new(&plan(2))?, 1, options);
+        let bed = Testbed::new(&plan(2))?;
+        let authority = Authority::start(&bed, Duration::from_hours(90 * 24))?;
+        authority.point(DOMAIN, FLOATING)?;
+        let nodes = swarm_on(bed, 1, |_| NodeOptions { arguments: arguments.clone(), ..authority.node_options() });
+        load_proxy(&nodes, &caddy()?.context("the example needs Caddy: install micromamba")?)?;
+        nodes.nodes[0].meshctl(&["swarm", "update", "--acme-directory", &authority.directory])?;
         let laptop = Workstation::new(&nodes.bed, &nodes.bed.clients[0], &nodes.nodes[0])?;
+        laptop.write("root.crt", std::fs::read(authority.root())?)?;
         let outside = nodes.bed.clients[0].ip4;
-        let mut site = Self { servers: Vec::new(), laptop, nodes };
+        let mut site = Self { servers: Vec::new(), authority, laptop, nodes };
         site.shell(&format!(
             "cp -r '{DOCS}/example/.' .; cp '{DOCS}/alerts.yml' ..
             sh '{SCRIPTS}/settings.sh' {outside} {FLOATING}; sh '{SCRIPTS}/images.sh'"
         ))?;
-        // Pebble's DNS server answers every name with the floating address.
-        let unused = "-defaultIPv6= -http01= -https01= -tlsalpn01=";
-        site.serve(8053, &format!("pebble-challtestsrv -defaultIPv4 {FLOATING} {unused}"))?;
-        site.serve(15000, "env PEBBLE_VA_NOSLEEP=1 pebble -config pebble.json -dnsserver 127.0.0.1:8053")?;
         site.serve(8000, &format!("python3 '{SCRIPTS}/repository.py' {outside}"))?;
-        site.shell(&format!("curl -fsS --cacert pebble.crt -o root.crt https://{outside}:15000/roots/0"))?;
         Ok(site)
     }
 
@@ -66,8 +68,7 @@ impl Site {
             .env("no_proxy", "*")
             .env("CURL_HOME", &self.laptop.project)
             .env("RESTIC_CACHE_DIR", self.laptop.project.join("cache"))
-            .env("DOMAIN", DOMAIN)
-            .env("ACME_DIRECTORY", format!("https://{}:14000/dir", self.nodes.bed.clients[0].ip4));
+            .env("DOMAIN", DOMAIN);
         Ok(command.run().with_context(|| script.to_owned())?.stdout)
     }
 
