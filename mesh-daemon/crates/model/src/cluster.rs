@@ -400,6 +400,9 @@ pub struct Cluster {
     /// The keys for the certificates of sites, from the first site on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub https_keys: Option<super::https::certificate::HttpsKeys>,
+    /// The spec that the proxy had when the last site went, as the API shows it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former_proxy: Option<serde_json::Value>,
 }
 
 /// A restore, or a `--force-new-cluster`.
@@ -448,6 +451,7 @@ impl Cluster {
             import: None,
             fenced_for: None,
             https_keys: None,
+            former_proxy: None,
             firewall: Rules::new(),
             egress_firewall: Rules::new(),
         }

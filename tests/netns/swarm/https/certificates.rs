@@ -92,11 +92,11 @@ fn a_site_outlives_the_host_of_its_leader_whose_successor_renews_the_certificate
     web.nodes.until("the proxy has it", served).unwrap();
 }
 
-/// A certificate for 40 days, and its key.
-fn self_signed(name: &str) -> [String; 2] {
+/// A certificate that ends in so many days, and its key.
+fn self_signed(name: &str, days: u64) -> [String; 2] {
     let mut params = rcgen::CertificateParams::new([name.to_owned()]).unwrap();
     let now = Duration::from_secs(jiff::Timestamp::now().as_second().unsigned_abs());
-    params.not_after = (std::time::UNIX_EPOCH + now + Duration::from_hours(40 * 24)).into();
+    params.not_after = (std::time::UNIX_EPOCH + now + Duration::from_hours(days * 24)).into();
     let key = rcgen::KeyPair::generate().unwrap();
     [params.self_signed(&key).unwrap().pem(), key.serialize_pem()]
 }
@@ -107,7 +107,7 @@ fn a_user_supplies_a_wildcard_as_secrets_and_is_warned_before_it_ends() {
     let arguments = vec![format!("--metrics-addr=0.0.0.0:{METRICS_PORT}")];
     let options = NodeOptions { arguments, own_clock: true, ..NodeOptions::default() };
     let Some(web) = Web::start_on(Testbed::new(&plan(1)).unwrap(), 1, &options) else { return };
-    let [made, other] = ["*.example.com", "example.org"].map(self_signed);
+    let [made, other] = ["*.example.com", "example.org"].map(|name| self_signed(name, 40));
     std::fs::write(&web.root, &made[0]).unwrap();
     for (name, text) in [("crt", &made[0]), ("key", &made[1]), ("other-crt", &other[0]), ("other-key", &other[1])] {
         web.run_at(0, &["secret", "create", name, "-"], &format!("\u{feff}{}", text.replace('\n', "\r\n"))).unwrap();
@@ -130,12 +130,17 @@ fn a_user_supplies_a_wildcard_as_secrets_and_is_warned_before_it_ends() {
     let secrets = format!("{{chain: {{file: {:?}}}, key: {{file: {:?}}}}}", files[0], files[1]);
     let service = format!("{{image: '{IMAGE}', command: --site 200, deploy: {{labels: {labels}}}}}");
     let file = format!("{{services: {{web: {service}}}, secrets: {secrets}}}");
-    for pair in [other, self_signed("example.org")] {
-        files.iter().zip(&pair).for_each(|(file, text)| std::fs::write(file, text).unwrap());
-        web.run_at(0, &["stack", "deploy", "--resolve-image=never", "-c", "-", "blog"], &file).unwrap();
+    let deploy = |pair: &[String; 2]| {
+        files.iter().zip(pair).for_each(|(file, text)| std::fs::write(file, text).unwrap());
+        web.run_at(0, &["stack", "deploy", "--resolve-image=never", "-c", "-", "blog"], &file)
+    };
+    for pair in [other, self_signed("example.org", 40)] {
+        deploy(&pair).unwrap();
         std::fs::write(&web.root, &pair[0]).unwrap();
         web.curl(web.address(0), "https://example.org/", &["--fail"]).unwrap();
     }
+    assert_has(&deploy(&self_signed("example.org", 0)).unwrap_err(), &["has expired at"]);
+    web.curl(web.address(0), "https://example.org/", &["--fail"]).unwrap();
 
     web.nodes.nodes[0].set_clock(11 * 24 * 3600).unwrap();
     let doctor = || web.run("doctor").unwrap_or_else(|text| text);

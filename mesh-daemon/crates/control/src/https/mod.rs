@@ -7,6 +7,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+use jiff::Timestamp;
 use mesh_model::encryption::Encrypt;
 use mesh_model::https::certificate::Issuer;
 use mesh_model::https::{
@@ -68,7 +69,7 @@ fn fault(spec: &ServiceSpec) -> Option<String> {
 }
 
 /// Checks a spec against the other objects. `current` is the service that it is for.
-pub(crate) fn check(view: &Tables, spec: &ServiceSpec, current: Option<&Service>) -> Result<(), Error> {
+pub(crate) fn check(view: &Tables, spec: &ServiceSpec, current: Option<&Service>, now: Timestamp) -> Result<(), Error> {
     if !spec.has_sites() {
         return Ok(());
     }
@@ -81,7 +82,7 @@ pub(crate) fn check(view: &Tables, spec: &ServiceSpec, current: Option<&Service>
             .all(|label| service.spec.annotations.labels.get(*label) == labels.get(*label))
             && supplied::secrets(view, &service.spec) == supplied::secrets(view, spec)
     };
-    if current.is_some_and(is_as_before) { Ok(()) } else { supplied::check(view, spec).map_err(Error::invalid) }
+    if current.is_some_and(is_as_before) { Ok(()) } else { supplied::check(view, spec, now).map_err(Error::invalid) }
 }
 
 /// Checks that the swarm has room for the sites of a spec. Its secrets need not exist yet.

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use mesh_model::cluster::Cluster;
 use mesh_model::https::{
     self, ADMIN_SOCKET, HTTP_PORT, HTTPS_PORT, PROXY_DIRECTORY, PROXY_ID, PROXY_NAME, PROXY_NETWORK_ID, SITES_LABEL,
     THUMBPRINT_VARIABLE,
@@ -14,7 +15,7 @@ use mesh_model::network::{Network, NetworkSpec};
 use mesh_model::service::{BALANCING_LABEL, Protocol, Service, ServiceSpec};
 use mesh_store::{Key, Tables, Tx};
 use mesh_volume::Survey;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::services::previous_spec::Origin;
 use crate::services::put::Put;
@@ -127,7 +128,7 @@ pub fn follow(tx: &mut Tx, now: Timestamp) -> Result<(), Error> {
         image = format!("{image}@{}", pushed.parts.digest);
     }
     let wanted = match tx.services().get(PROXY_ID) {
-        None => spec(&image, &keys.thumbprint)?,
+        None => with_restrictions(spec(&image, &keys.thumbprint)?, cluster.former_proxy.as_ref())?,
         Some(proxy) if has_tried(proxy, &image) => return Ok(()),
         Some(proxy) => {
             let mut wanted = convert::service(proxy).spec;
@@ -147,6 +148,16 @@ pub fn follow(tx: &mut Tx, now: Timestamp) -> Result<(), Error> {
     put.apply(tx, &[], now).map(drop)
 }
 
+/// What a user has restricted outlasts the last site. Other changes may refer to objects that have gone since.
+fn with_restrictions(mut new: types::ServiceSpec, former: Option<&Value>) -> Result<types::ServiceSpec, Error> {
+    let Some(former) = former else { return Ok(new) };
+    let types::ServiceSpec { mut labels, task_template, .. } = serde_json::from_value(former.clone())?;
+    labels.extend(new.labels.remove_entry(IMAGE_LABEL));
+    new.labels = labels;
+    (new.task_template.placement, new.task_template.resources) = (task_template.placement, task_template.resources);
+    Ok(new)
+}
+
 fn has_tried(proxy: &Arc<Service>, image: &str) -> bool {
     let is_rolled_back = mesh_deployment::spec::is_rolled_back(&convert::service(proxy));
     let failed = proxy.previous_spec.as_deref().filter(|_| is_rolled_back);
@@ -158,7 +169,9 @@ fn has_tried(proxy: &Arc<Service>, image: &str) -> bool {
 
 /// The tasks of a former site keep their link until they are replaced, and so the network.
 fn remove(tx: &mut Tx) -> Result<(), Error> {
-    if tx.services().get(PROXY_ID).is_some() {
+    if let Some((proxy, cluster)) = tx.services().get(PROXY_ID).zip(tx.cluster()) {
+        let (id, spec) = (cluster.id, serde_json::to_value(convert::service(proxy).spec)?);
+        tx.modify::<Cluster>(id, |cluster| cluster.former_proxy = Some(spec))?;
         tx.remove::<Service>(PROXY_ID)?;
     }
     let has_vip = |service: &Arc<Service>| {

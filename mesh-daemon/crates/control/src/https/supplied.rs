@@ -28,10 +28,16 @@ pub(super) fn secrets(view: &Tables, spec: &ServiceSpec) -> Result<Option<[Secre
     Ok(Some([chain?, key?]))
 }
 
-/// Checks that the secrets of a spec have a certificate for each of its hosts.
-pub(super) fn check(view: &Tables, spec: &ServiceSpec) -> Result<(), String> {
+/// Checks that the secrets of a spec have a valid certificate for each of its hosts.
+pub(super) fn check(view: &Tables, spec: &ServiceSpec, now: Timestamp) -> Result<(), String> {
     let Some(secrets) = secrets(view, spec)? else { return Ok(()) };
-    https::sites(&spec.annotations.labels).iter().try_for_each(|site| of_secrets(view, secrets, &site.host).map(drop))
+    for https::Site { host, .. } in https::sites(&spec.annotations.labels) {
+        let end = of_secrets(view, secrets, &host)?.not_after;
+        if end <= now {
+            return Err(format!("the certificate for {host} in the label {} has expired at {end}", SECRET_LABELS[0]));
+        }
+    }
+    Ok(())
 }
 
 /// Refuses the removal of a secret from which a site has its certificate.

@@ -106,3 +106,23 @@ fn the_proxy_follows_the_sites_and_the_image_and_is_not_forced_back_to_one_that_
     tx.remove::<Service>(ServiceId::from_u128(1)).unwrap();
     assert_eq!((image(&mut tx), tx.networks().get(PROXY_NETWORK_ID)), (None, None));
 }
+
+#[test]
+fn the_restrictions_of_the_proxy_outlast_the_last_site() {
+    let (mut tx, allow) = (swarm(), "mesh.port.443.allow");
+    put(&mut tx, 1, site("a.test:80")).unwrap();
+    proxy::follow(&mut tx, NOW).unwrap();
+    let shown = |tx: &Tx| crate::convert::service(tx.services().get(PROXY_ID).unwrap()).spec;
+    let mut spec = shown(&tx);
+    spec.labels.insert(allow.to_owned(), "198.51.100.0/24".to_owned());
+    spec.task_template.placement = serde_json::from_value(json!({"Constraints": ["node.hostname!=three"]})).unwrap();
+    let (found, origin) = (&Survey::default(), Origin::Service);
+    Put { id: PROXY_ID, spec: &spec, origin, auth: None, found, groups: &[] }.apply(&mut tx, &[], NOW).unwrap();
+    tx.remove::<Service>(ServiceId::from_u128(1)).unwrap();
+    proxy::follow(&mut tx, NOW).unwrap();
+    assert!(tx.services().is_empty());
+    put(&mut tx, 2, site("b.test:80")).unwrap();
+    proxy::follow(&mut tx, NOW).unwrap();
+    let again = shown(&tx);
+    assert_eq!((again.labels, again.task_template.placement), (spec.labels, spec.task_template.placement));
+}

@@ -93,7 +93,9 @@ pub(super) fn warning(spec: &ServiceSpec) -> Option<String> {
     let labels = &spec.annotations.labels;
     let find = |labels: &mesh_model::meta::Labels| labels.keys().find(|label| label.starts_with(PREFIX)).cloned();
     let why = match (spec.autoscale(), find(labels), find(&spec.task.container.labels)) {
-        (Some(policy), ..) if policy.sleeps() && spec.networks().is_empty() && spec.endpoint.ports.is_empty() => {
+        (Some(policy), ..)
+            if policy.sleeps() && spec.networks().is_empty() && spec.endpoint.ports.is_empty() && !spec.has_sites() =>
+        {
             "nothing can wake it: it has neither a network nor a published port".to_owned()
         }
         (Some(policy), ..) if policy.targets.is_empty() && policy.max > policy.min.max(1) => {

@@ -41,7 +41,7 @@ pub fn create(
     conflicts::check(tx, None, &spec)?;
     conflicts::check_ingress(tx, &spec)?;
     rejection::check(tx, &spec, None)?;
-    https::check(tx, &spec, None)?;
+    https::check(tx, &spec, None, now)?;
     let mut service = Service::new(id, spec);
     if service.spec.mode.is_job() {
         service.job_status = Some(JobStatus { iteration: Version::default(), last_execution: Some(now) });

@@ -182,7 +182,7 @@ pub(super) fn replace(
     conflicts::check(tx, Some(service.id), &spec)?;
     conflicts::check_ingress(tx, &spec)?;
     rejection::check(tx, &spec, Some(&service))?;
-    https::check(tx, &spec, Some(&service))?;
+    https::check(tx, &spec, Some(&service), now)?;
     let before = service.clone();
     // The stored count is also raised by each repetition of a job without a schedule.
     let forced = |stored: &Service| convert::service(stored).spec.task_template.force_update;
@@ -243,7 +243,7 @@ fn roll_back(tx: &Tx, mut service: Service, now: jiff::Timestamp) -> Result<Serv
     conflicts::check(tx, Some(service.id), &previous)?;
     conflicts::check_ingress(tx, &previous)?;
     rejection::check(tx, &previous, Some(&service))?;
-    https::check(tx, &previous, Some(&service))?;
+    https::check(tx, &previous, Some(&service), now)?;
     let before = std::mem::replace(&mut service.spec, *previous);
     restart_job(&mut service, now);
     service.follow_schedule(Some(&stored), now);
