@@ -15,7 +15,7 @@ use crate::fixtures::{
 fn site() -> Site {
     let mut topology = Topology::new(V4, &[red(0, 11), red(0, 12), web(0, 21)]).with_web();
     topology.rules.insert("web", AccessRule { sources: ["host11".to_owned()].into(), is_audit: false });
-    topology.sleepers.push(Sleeper { name: "web".to_owned(), holds: true });
+    topology.sleepers.push(Sleeper { name: "web".to_owned(), holds: true, network: None });
     Site::new(topology, 1)
 }
 

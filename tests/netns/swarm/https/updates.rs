@@ -1,9 +1,11 @@
 //! The requests of a site while its replicas change, fail or sleep.
 
+use std::time::Duration;
+
 use harness::replicas;
 
 use super::super::browser::{Browser, Server};
-use super::super::turn;
+use super::super::{IMAGE, turn};
 use super::{Web, assert_has};
 
 const LABEL: &str = "labels: {mesh.https: 'shop.test:7000'}";
@@ -25,6 +27,50 @@ fn no_request_is_lost_in_an_update_of_a_program_that_exits_at_once() {
     deploy("fourth", "replicas: 1, update_config: {monitor: 1s}");
     web.run("service update --force --update-monitor 1s mesh-https").unwrap();
     assert_eq!(Vec::from_iter(clients.end().unwrap().into_keys()), ["first", "fourth", "second", "third"]);
+}
+
+#[test]
+fn a_request_that_waits_for_a_task_outlasts_the_changes_of_all_sites() {
+    let _turn = turn();
+    let Some(web) = Web::start(1) else { return };
+    web.deploy("shop", "--site 200 --name shop", LABEL).unwrap();
+    web.trust_own_root();
+    let post_during = |changes: &[&str]| {
+        std::thread::scope(|scope| {
+            let request = scope.spawn(|| web.curl(web.address(0), "https://shop.test/", &["-d", "wait", "-m", "40"]));
+            for change in changes {
+                // Longer than a load, and than the delay of a site that goes.
+                std::thread::sleep(Duration::from_secs(4));
+                web.run(change).unwrap();
+            }
+            assert_has(&request.join().unwrap().unwrap(), &["name: shop", "body: 4"]);
+        });
+    };
+    web.run("service scale shop_web=0").unwrap();
+    web.nodes.until_running(0, "shop_web", 0).unwrap();
+    let other = format!("service create -d --no-resolve-image -l mesh.https=blog.test:7000 {IMAGE} --site 200");
+    post_during(&[&other, "service scale shop_web=1"]);
+    // The proxy dials a task that refuses, until it has a configuration without that.
+    replicas::of(&web.nodes, 0, "shop_web").unwrap().remove(0).ail("closed").unwrap();
+    post_during(&["service update -d --force shop_web"]);
+}
+
+#[test]
+fn a_site_moves_to_another_service_of_its_stack_without_a_lost_request() {
+    let _turn = turn();
+    let Some(web) = Web::start(1) else { return };
+    let deploy = |live: &str| {
+        let services = ["blue", "green"].map(|name| {
+            let label = if name == live { LABEL } else { "" };
+            format!("{name}: {{image: '{IMAGE}', command: --site 200 --name {name}, deploy: {{{label}}}}}")
+        });
+        let file = format!("services: {{{}}}", services.join(", "));
+        web.run_at(0, &["stack", "deploy", "--resolve-image=never", "-c", "-", "shop"], &file).unwrap();
+    };
+    deploy("blue");
+    let clients = web.clients("shop.test", &[]);
+    deploy("green");
+    assert_eq!(Vec::from_iter(clients.end().unwrap().into_keys()), ["blue", "green"]);
 }
 
 #[test]

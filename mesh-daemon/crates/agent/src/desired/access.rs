@@ -84,10 +84,13 @@ fn owner_of<'a>(
     })
 }
 
+/// The services that may sleep, and the sites without a task. Only their proxies wait for those.
 fn sleepers(assignments: &Assignments, services: &[(ServiceId, NetworkId)], endpoints: &[Endpoint]) -> Vec<Sleeper> {
     let sleeps = |service: &&ServiceEndpoint| Policy::of(&service.labels).is_some_and(|policy| policy.sleeps());
     let mut holds: BTreeMap<_, _> = assignments.services.values().filter(sleeps).map(|it| (it.id, true)).collect();
-    if holds.is_empty() {
+    let mut sites =
+        Vec::from_iter(services.iter().filter(|(id, network)| *network == PROXY_NETWORK_ID && !holds.contains_key(id)));
+    if holds.is_empty() && sites.is_empty() {
         return Vec::new();
     }
     let serving: BTreeSet<_> =
@@ -95,8 +98,11 @@ fn sleepers(assignments: &Assignments, services: &[(ServiceId, NetworkId)], endp
     for (id, network) in services {
         holds.entry(*id).and_modify(|holds| *holds &= !serving.contains(&service_name(*id, *network)));
     }
-    let sleeper = |(id, holds)| Some(Sleeper { name: assignments.services.get(&id)?.name.clone(), holds });
-    holds.into_iter().filter_map(sleeper).collect()
+    sites.retain(|(id, network)| !serving.contains(&service_name(*id, *network)));
+    let sleeper =
+        |id, holds, network| Some(Sleeper { name: assignments.services.get(&id)?.name.clone(), holds, network });
+    let sites = sites.into_iter().filter_map(|(id, network)| sleeper(*id, true, Some(network.to_string())));
+    holds.into_iter().filter_map(|(id, holds)| sleeper(id, holds, None)).chain(sites).collect()
 }
 
 /// The published ports of services. In host mode they have a rule only at the nodes of their tasks.

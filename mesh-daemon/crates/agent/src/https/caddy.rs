@@ -42,7 +42,7 @@ pub enum CaddyError {
     #[error("talk to Caddy")]
     Exchange(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// It has refused a request.
-    #[error("Caddy refuses its configuration, which needs version 2.8 or later: {0}")]
+    #[error("Caddy refuses its configuration, which needs version 2.11.2 or later: {0}")]
     Refused(String),
     /// It has not answered.
     #[error("Caddy has not answered in time")]

@@ -23,14 +23,15 @@ const IDLE_TIMEOUT: &str = "1500ms";
 /// A task that has not accepted by then has lost its host, and another gets the request.
 const DIAL_TIMEOUT: &str = "1s";
 const RETRY_INTERVAL: &str = "100ms";
+const MAX_IDLE_CONNECTIONS: u32 = 256;
 /// A WebSocket outlasts the configuration that has accepted it.
 const STREAM_CLOSE_DELAY: &str = "3650d";
 const LOG_FILE_MEBIBYTES: u32 = 8;
 /// The ports of the listeners that tell one configuration from the next.
 const MARK_PORTS: [u16; 2] = [8080, 8443];
 /// Caddy sets `X-Forwarded-For` itself. A client could forge these, and CGI reads an underscore as a hyphen.
-const FORGEABLE_HEADERS: [&str; 5] =
-    ["Forwarded", "X_Forwarded_For", "X_Forwarded_Host", "X_Forwarded_Proto", "X_Real_Ip"];
+const FORGEABLE_HEADERS: [&str; 6] =
+    ["Forwarded", "X-Forwarded-Port", "X_Forwarded_For", "X_Forwarded_Host", "X_Forwarded_Proto", "X_Real_Ip"];
 
 pub(super) fn render(plan: &Plan, snippets: &Snippets) -> Value {
     let mut sites = Vec::from_iter(plan.services.values().flat_map(|it| it.sites.iter().map(move |site| (site, it))));
@@ -127,35 +128,53 @@ fn route(site: &Site, service: &PlannedService, snippets: &Snippets) -> Value {
 
 fn upstream(service: &PlannedService, port: u16) -> Vec<Value> {
     let patience = format!("{}s", WAKE_TIMEOUT.as_secs());
-    let (addresses, transport) = match (&service.tasks[..], &service.vip) {
+    let retries = json!({
+        "selection_policy": {"policy": "least_conn"},
+        "try_duration": patience,
+        "try_interval": RETRY_INTERVAL,
+        // This matches no request. One that a task has read is never repeated: it may be what has crashed the task.
+        "retry_match": [{"not": [{}]}],
+    });
+    // A connection through the VIP would stay with its task when that is to stop.
+    let waiting = json!({"protocol": "http", "dial_timeout": patience, "keep_alive": {"enabled": false}});
+    let pooled = json!({
+        "protocol": "http",
+        "dial_timeout": DIAL_TIMEOUT,
+        "keep_alive": {"idle_timeout": IDLE_TIMEOUT, "max_idle_conns_per_host": MAX_IDLE_CONNECTIONS},
+    });
+    let handler = match (&service.tasks[..], service.vip) {
         ([], None) => return vec![answer(503, "this site has no task\n")],
-        // A connection through the VIP would stay with its task when that is to stop.
-        ([], Some(vip)) => {
-            (std::slice::from_ref(vip), json!({"dial_timeout": patience, "keep_alive": {"enabled": false}}))
+        ([], Some(vip)) => proxy(&[vip], port, &waiting, &retries),
+        (tasks, None) => proxy(tasks, port, &pooled, &retries),
+        (tasks, Some(vip)) => {
+            with_fallback(&proxy(tasks, port, &pooled, &retries), &proxy(&[vip], port, &waiting, &Value::Null))
         }
-        (tasks, _) => (
-            tasks,
-            json!({"dial_timeout": DIAL_TIMEOUT, "keep_alive": {"idle_timeout": IDLE_TIMEOUT, "max_idle_conns_per_host": 256}}),
-        ),
     };
+    let logged = |(key, value)| json!({"handler": "log_append", "key": key, "value": value});
+    access_log::FIELDS.into_iter().map(logged).chain([handler]).collect()
+}
+
+fn proxy(addresses: &[IpAddr], port: u16, transport: &Value, load_balancing: &Value) -> Value {
     let dial = |address: &IpAddr| json!({"dial": SocketAddr::new(*address, port)});
-    let mut proxy = json!({
+    json!({
         "handler": "reverse_proxy",
         "upstreams": Vec::from_iter(addresses.iter().map(dial)),
         "transport": transport,
-        "load_balancing": {
-            "selection_policy": {"policy": "least_conn"},
-            "try_duration": patience,
-            "try_interval": RETRY_INTERVAL,
-            // This matches no request. One that a task has read is never repeated: it may be what has crashed the task.
-            "retry_match": [{"not": [{}]}],
-        },
+        "load_balancing": load_balancing,
         "headers": {"request": {"delete": FORGEABLE_HEADERS, "set": {"X-Real-Ip": ["{http.request.remote.host}"]}}},
         "stream_close_delay": STREAM_CLOSE_DELAY,
-    });
-    proxy["transport"]["protocol"] = "http".into();
-    let logged = |(key, value)| json!({"handler": "log_append", "key": key, "value": value});
-    access_log::FIELDS.into_iter().map(logged).chain([proxy]).collect()
+    })
+}
+
+/// A load ends the retries of the former configuration, but none of its dials. So a request that has reached no task goes on to `fallback`.
+fn with_fallback(first: &Value, fallback: &Value) -> Value {
+    let is_unsent = json!({"vars_regexp": {"{http.error.message}": {"pattern": "^dial tcp "}}});
+    let fail = json!({"handler": "error", "status_code": "{http.error.status_code}", "error": "{http.error.message}"});
+    json!({
+        "handler": "subroute",
+        "routes": [{"handle": [first]}],
+        "errors": {"routes": [{"match": [is_unsent], "handle": [fallback]}, {"handle": [fail]}]},
+    })
 }
 
 /// The access log has only what is counted, and so nothing of the clients. Errors go to the service's log.

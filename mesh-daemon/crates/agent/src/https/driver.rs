@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mesh_base::report::chain;
+use mesh_model::https::MOVE_DELAY;
 use mesh_model::https::status::Loaded;
 use mesh_model::id::TaskId;
 use mesh_model::payload::Payload;
 use mesh_runtime::{ContainerId, Runtime};
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::access_log::AccessLog;
 use super::caddy::{self, Caddy, CaddyError};
@@ -48,6 +49,8 @@ struct Driver<'a> {
     snippets: Snippets,
     /// The last configuration that Caddy has taken from this driver.
     config: Bytes,
+    /// The names of the sites in it.
+    sites: BTreeSet<String>,
     is_steered: bool,
 }
 
@@ -70,6 +73,7 @@ pub(crate) async fn run(runtime: &Runtime, snapshot: &AgentSnapshot, process: Pr
         recovered,
         snippets: Snippets::new(),
         config: Bytes::new(),
+        sites: BTreeSet::new(),
         is_steered: false,
     };
     let log = AccessLog::from_end(driver.caddy);
@@ -83,11 +87,21 @@ impl Driver<'_> {
     async fn follow(&mut self, snapshot: &AgentSnapshot, is_serving: bool) -> CaddyError {
         let (mut knowledge, begun) = (snapshot.proxy_knowledge.subscribe(), Instant::now());
         let (mut applied, mut last_failure) = (None::<Knowledge>, None);
+        let mut lacks_site_since = None;
         loop {
             let now = knowledge.borrow_and_update().clone();
             if let Some(now) = now {
                 let is_due = applied.as_ref().is_none_or(|before| now.has_other_plan_than(before));
-                match if is_due { self.apply(Plan::of(&now)).await } else { Ok(true) } {
+                let plan = is_due.then(|| Plan::of(&now));
+                if plan.as_ref().is_some_and(|plan| !self.sites.is_subset(&plan.site_names())) {
+                    let due = *lacks_site_since.get_or_insert_with(Instant::now) + MOVE_DELAY;
+                    if Instant::now() < due {
+                        let _is_late = timeout_at(due, knowledge.changed()).await;
+                        continue;
+                    }
+                }
+                lacks_site_since = None;
+                match if let Some(plan) = plan { self.apply(plan).await } else { Ok(true) } {
                     Ok(true) => {
                         self.registration.publish(|proxy| (proxy.version, proxy.failure) = (Some(now.version), None));
                         (applied, last_failure) = (Some(now), None);
@@ -126,7 +140,7 @@ impl Driver<'_> {
             // A load that fails may have taken effect all the same.
             self.config.clear();
             self.caddy.load(config.clone()).await?;
-            self.config = config;
+            (self.config, self.sites) = (config, plan.site_names());
         }
         if !self.is_steered {
             let caddy = self.caddy;

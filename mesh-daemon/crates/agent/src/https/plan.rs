@@ -1,6 +1,6 @@
 //! The sites that a proxy is to serve, and the tasks that get their requests.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use mesh_model::assignment::{Assignments, Backend, ServiceEndpoint, changed_keys};
@@ -90,6 +90,12 @@ impl Plan {
             plan.replicas.insert(address, Replica { service, task: Some(backend.id), name });
         }
         plan
+    }
+
+    /// The sites that have an upstream. A service gets its VIP a moment after its first label.
+    pub(super) fn site_names(&self) -> BTreeSet<String> {
+        let served = self.services.values().filter(|service| service.vip.is_some() || !service.tasks.is_empty());
+        served.flat_map(|service| &service.sites).map(Site::name).collect()
     }
 
     fn add_service(&mut self, assignments: &Assignments, service: &ServiceEndpoint) {

@@ -52,6 +52,12 @@ fn routes(knowledge: &Knowledge, snippets: &Snippets) -> Vec<Value> {
     all.iter().filter(|route| route["terminal"] == true).cloned().collect()
 }
 
+/// Where a route tries first.
+fn upstreams(route: &Value) -> &Value {
+    let handler = route["handle"].as_array().unwrap().last().unwrap();
+    &handler.pointer("/routes/0/handle/0").unwrap_or(handler)["upstreams"]
+}
+
 #[test]
 fn requests_go_to_the_tasks_that_get_new_connections_or_else_wait_at_the_vip() {
     type Change = fn(&mut Knowledge);
@@ -69,7 +75,7 @@ fn requests_go_to_the_tasks_that_get_new_connections_or_else_wait_at_the_vip() {
         change(&mut now);
         let route = routes(&now, &Snippets::new()).remove(0);
         let dials = Vec::from_iter(expected.iter().map(|last| json!({"dial": format!("10.9.0.{last}:80")})));
-        assert_eq!(route["handle"].as_array().unwrap().last().unwrap()["upstreams"], json!(dials));
+        assert_eq!(*upstreams(&route), json!(dials));
         assert_eq!(now.has_other_plan_than(&before), expected.len() != 3, "{expected:?}");
     }
 }
@@ -78,9 +84,7 @@ fn requests_go_to_the_tasks_that_get_new_connections_or_else_wait_at_the_vip() {
 fn an_exact_name_comes_before_a_wildcard_and_a_long_prefix_before_a_short_one() {
     let routes =
         routes(&knowledge(&[(SITES_LABEL, "*.a.test/x/y:1 b.a.test:2 b.a.test/x/y:3 b.a.test/x:4")]), &Snippets::new());
-    let ports = routes
-        .iter()
-        .map(|route| route["handle"][2]["upstreams"][0]["dial"].as_str().unwrap().rsplit(':').next().unwrap());
+    let ports = routes.iter().map(|route| upstreams(route)[0]["dial"].as_str().unwrap().rsplit(':').next().unwrap());
     assert_eq!(Vec::from_iter(ports), ["3", "4", "2", "1"]);
 }
 

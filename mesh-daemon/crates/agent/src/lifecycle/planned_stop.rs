@@ -7,6 +7,8 @@ use std::fmt;
 use std::time::Duration;
 
 use mesh_datapath::connections::Accepted;
+use mesh_datapath::sleep::WAKE_TIMEOUT;
+use mesh_model::https;
 use mesh_model::meta::Labels;
 use mesh_model::service::{DISCOVERY_LABEL, discovery_time, is_behind_traefik};
 
@@ -16,6 +18,8 @@ const DIAL_MEMORY: Duration = Duration::from_mins(5);
 const QUIET_TIMEOUT: Duration = Duration::from_secs(5);
 /// What a client has sent so long ago needs no answer: proxies give up by then.
 const ANSWER_TIMEOUT: Duration = Duration::from_mins(1);
+/// The last task of a site takes at most half of the time for which new requests wait. The rest is its successor's.
+const LAST_TASK_TIMEOUT: Duration = Duration::from_secs(WAKE_TIMEOUT.as_secs() / 2);
 /// A client that still takes turns with the task after so long reuses its connection, and waiting does not end that.
 const REUSE_DELAY: Duration = Duration::from_secs(2);
 /// For so long the signal waits for a moment between the requests of clients that reuse their connections.
@@ -30,8 +34,10 @@ const GAP_HALF_LIFE: Duration = Duration::from_millis(750);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cover {
     None,
-    /// The clients wait until the service has woken again, or in the proxy for its sites until it has a task again.
+    /// The clients wait until the service has woken again.
     Held,
+    /// The requests of its sites wait in the proxy, but not for long.
+    Proxy,
     OtherTasks,
 }
 
@@ -73,6 +79,8 @@ pub(crate) struct PlannedStop {
     /// Whether the service's owner has asked for the time of discovery.
     always_waits: bool,
     grace: Duration,
+    /// How long a request that has no answer yet may take. The proxy for sites sends no further ones, so patience costs nobody anything.
+    patience: Duration,
     /// Whether no process handles the signal. Any other program knows better when a connection may end.
     pub(crate) is_abrupt: bool,
     /// When the task began to finish its requests.
@@ -89,6 +97,7 @@ impl PlannedStop {
             is_listed,
             always_waits,
             grace,
+            patience: if https::has_sites(labels) { grace.max(ANSWER_TIMEOUT) } else { grace },
             is_abrupt: false,
             finishes_since: Duration::ZERO,
         }
@@ -106,13 +115,17 @@ impl PlannedStop {
             return Some(Wait::Discovery(longest));
         }
         let waited = now.saturating_sub(self.finishes_since);
-        let is_busy = match usage.cover {
-            Cover::None => false,
-            // The service fell asleep because it had no connection, so each of these has just come. The proxy closes its idle ones.
-            Cover::Held => !usage.connections.is_empty(),
-            Cover::OtherTasks => usage.connections.iter().any(|connection| self.is_in_use(connection, waited)),
+        let any = |test: &dyn Fn(&Accepted) -> bool| usage.connections.iter().any(test);
+        let (is_busy, limit) = match usage.cover {
+            Cover::None => (false, self.grace),
+            // The service fell asleep because it had no connection, so each of these has just come.
+            Cover::Held => (any(&|_| true), self.grace),
+            // The whole site waits, so an idle WebSocket is no reason.
+            Cover::Proxy => (any(&|it| owes_answer(it) || it.sent_ago < QUIET_TIMEOUT), LAST_TASK_TIMEOUT),
+            Cover::OtherTasks if any(&|it| owes_answer(it) && !is_reused(it, waited)) => (true, self.patience),
+            Cover::OtherTasks => (any(&|it| self.is_in_use(it, waited)), self.grace),
         };
-        (is_busy && waited < self.grace).then_some(Wait::Requests(self.grace))
+        (is_busy && waited < limit).then_some(Wait::Requests(limit))
     }
 
     /// Whether the agent is to end this connection [between two requests](Self::is_between_requests). A pool never pauses as a whole.
@@ -155,7 +168,10 @@ mod tests {
     type Connection = fn(u64) -> Option<[u64; 2]>;
 
     fn signal_at(cover: Cover, dials: Dials, connection: Connection) -> u64 {
-        let mut stop = PlannedStop::new(&Labels::new(), Duration::from_secs(30));
+        signal_of(PlannedStop::new(&Labels::new(), Duration::from_secs(30)), cover, dials, connection)
+    }
+
+    fn signal_of(mut stop: PlannedStop, cover: Cover, dials: Dials, connection: Connection) -> u64 {
         let accepted = |times: [u64; 2]| {
             let [sent_ago, received_ago] = times.map(Duration::from_secs);
             Accepted { client: [10, 0, 1, 9].into(), sent_ago, received_ago, has_backlog: false, is_unused: false }
@@ -167,6 +183,22 @@ mod tests {
             connections: Vec::from_iter(connection(at).map(accepted)),
         };
         (0..).find(|at| stop.wait(&usage(*at), Duration::from_secs(*at)).is_none()).unwrap()
+    }
+
+    #[test]
+    fn a_task_of_a_site_ends_a_slow_request_and_the_last_one_lets_no_waiting_request_fail() {
+        let labels = [(https::SITES_LABEL.to_owned(), "a.test:80".to_owned())].into();
+        let cases: [(&str, Connection, [u64; 2]); 4] = [
+            ("an idle WebSocket", |at| Some([at + 20, at + 21]), [0, 0]),
+            ("a busy WebSocket", |at| Some([0, at]), [10, 15]),
+            ("a slow request", |at| (at < 28).then_some([at + 1, at]), [28, 15]),
+            ("an endless upload", |at| Some([at + 9, 0]), [60, 15]),
+        ];
+        for (what, connection, expected) in cases {
+            let stop = PlannedStop::new(&labels, Duration::from_secs(10));
+            let times = [Cover::OtherTasks, Cover::Proxy].map(|cover| signal_of(stop, cover, |_| None, connection));
+            assert_eq!(times, expected, "{what}");
+        }
     }
 
     #[test]

@@ -38,6 +38,8 @@ pub(crate) struct Expected {
     known: BTreeSet<u16>,
     /// The TCP target ports of its service's published ports, and those of its sites.
     targets: BTreeSet<u16>,
+    /// The ports of its sites, whose requests wait in the proxy meanwhile.
+    of_sites: BTreeSet<u16>,
     /// Maximum wait for any listener at all. Autoscaling starts tasks while clients connect, also to a VIP, which names no port.
     any_within: Duration,
 }
@@ -81,9 +83,10 @@ impl Expected {
     pub(crate) fn of(task: &Task, assignments: &Assignments) -> Self {
         let service = task.service_id.and_then(|service| assignments.services.get(&service));
         let ports = service.into_iter().flat_map(|service| &service.endpoint.ports);
-        let of_sites = service.into_iter().flat_map(|service| https::sites(&service.labels)).map(|site| site.port);
+        let sites = service.into_iter().flat_map(|service| https::sites(&service.labels));
+        let of_sites = BTreeSet::from_iter(sites.map(|site| site.port));
         let of_ports = ports.filter(|port| port.protocol == Protocol::Tcp).map(|port| port.target_port);
-        let targets = BTreeSet::from_iter(of_ports.chain(of_sites));
+        let targets = BTreeSet::from_iter(of_ports.chain(of_sites.iter().copied()));
         let any_within = match load::policy(task, assignments) {
             None => Duration::ZERO,
             Some(policy) if policy.needs(Metric::Connections) || !targets.is_empty() => WAKE_TIMEOUT,
@@ -93,7 +96,7 @@ impl Expected {
         let others = assignments.serving_beside(task).filter(|_| task.job_iteration.is_none());
         let known =
             others.map(|other| BTreeSet::from_iter(other.listeners.iter().copied())).reduce(|all, next| &all & &next);
-        Self { known: known.unwrap_or_default(), targets, any_within }
+        Self { known: known.unwrap_or_default(), targets, of_sites, any_within }
     }
 
     /// The table of UDP sockets is slow to read.
@@ -111,7 +114,9 @@ impl Expected {
             port => open.tcp.contains(&port),
         };
         let known = self.known.iter().find(|port| !is_open(port)).filter(|_| !has_moved && waited < KNOWN_PORT_TIMEOUT);
-        let is_early = !has_targets && waited < LISTEN_TIMEOUT || !open.any() && waited < self.any_within;
+        let is_early = !has_targets && waited < LISTEN_TIMEOUT
+            || !open.any() && waited < self.any_within
+            || !self.of_sites.is_subset(&open.tcp) && waited < WAKE_TIMEOUT;
         known.map(|port| Missing::KnownPort(*port)).or(is_early.then_some(Missing::Listener))
     }
 }

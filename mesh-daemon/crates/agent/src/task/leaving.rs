@@ -141,9 +141,10 @@ impl TaskRunner {
             Cover::OtherTasks
         } else if task.desired_state == TaskState::Remove
             && load::policy(task, assignments).is_some_and(|it| it.sleeps())
-            || service.is_some_and(|service| https::has_sites(&service.labels))
         {
             Cover::Held
+        } else if service.is_some_and(|service| https::has_sites(&service.labels)) {
+            Cover::Proxy
         } else {
             Cover::None
         };

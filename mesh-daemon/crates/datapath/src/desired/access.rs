@@ -56,13 +56,15 @@ pub struct Publisher {
     pub rule: Option<AccessRule>,
 }
 
-/// A service that stops its tasks when it is idle.
+/// A service whose clients wait while it has no task, as when it has stopped them because it was idle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sleeper {
     /// As [`Workload::name`].
     pub name: String,
     /// Whether no task takes new flows. Their first packets then wait for one.
     pub holds: bool,
+    /// The only network in which they wait. None: all.
+    pub network: Option<String>,
 }
 
 /// The identity of a name.

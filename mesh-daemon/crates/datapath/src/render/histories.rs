@@ -96,7 +96,7 @@ fn group(number: u8, choices: &mut Choices) -> Group {
     let node = Some(format!("node{}", choices.below(4)));
     let publisher =
         choices.flip().then(|| Publisher { name: name.clone(), node, ports: vec![(Protocol::Tcp, 443)], rule });
-    let sleeper = Sleeper { name: name.clone(), holds: choices.flip() };
+    let sleeper = Sleeper { name: name.clone(), holds: choices.flip(), network: None };
     let access = Access { workloads: vec![workload], publishers: Vec::from_iter(publisher), sleepers: vec![sleeper] };
     let vips = vec![[10, 1, number, 1].into()];
     let service = Service { name, network, vips, ports, encrypted: choices.flip(), ..Service::default() };

@@ -79,8 +79,8 @@ pub(super) fn render(
     let (before, node, facts) = (allocators.before, &around.node, &around.facts);
     let mut counted = BTreeMap::new();
     let tasks = tasks_by_service(group);
-    let holding: BTreeSet<_> =
-        group.access.sleepers.iter().filter(|it| it.holds).map(|it| identity(&it.name)).collect();
+    let holding = group.access.sleepers.iter().filter(|it| it.holds);
+    let holding = BTreeMap::from_iter(holding.map(|it| (identity(&it.name), it.network.as_ref())));
     for service in &group.services {
         let Some(vni) = around.vni(&service.network) else { continue };
         let mut members = members(tasks.get(service.name.as_str()).map_or(&[], Vec::as_slice), vni, tables);
@@ -108,7 +108,8 @@ pub(super) fn render(
             (value.stats_id, value.identity, value.rule) = (stats_id, owner.identity, owner.rule);
             value.new_flow_limit = service.new_flows_per_second.unwrap_or(0);
             value.affinity = service.affinity();
-            value.flags = if holding.contains(&owner.identity) { service_flag::HOLDS } else { 0 };
+            let holds = holding.get(&owner.identity).is_some_and(|only| only.is_none_or(|it| *it == service.network));
+            value.flags = if holds { service_flag::HOLDS } else { 0 };
             for (key, frontend) in keys {
                 let value = match frontend {
                     Frontend::Vip => Service { flags: value.flags | flags(service), ..value },

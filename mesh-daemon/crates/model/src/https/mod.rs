@@ -5,6 +5,7 @@ pub mod snippet;
 pub mod status;
 
 use std::fmt;
+use std::time::Duration;
 
 use super::digest;
 use super::id::{NetworkId, ServiceId};
@@ -44,6 +45,8 @@ pub const ADMIN_SOCKET: &str = "admin.sock";
 pub const THUMBPRINT_VARIABLE: &str = "ACME_THUMBPRINT";
 /// The path below which an authority asks for a token (RFC 8555 section 8.3).
 pub const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
+/// A site that moves leaves one service before it comes to the other. So a site, and the proxy, stay for so long after their label.
+pub const MOVE_DELAY: Duration = Duration::from_secs(2);
 /// The first cluster format with sites.
 pub const FORMAT: u32 = 9;
 

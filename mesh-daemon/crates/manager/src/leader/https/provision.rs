@@ -36,6 +36,9 @@ impl Duty for Provision {
         if !view.cluster().is_some_and(|cluster| is_due(cluster)) {
             return Ok(Next::Wait);
         }
+        if !has_sites && view.services().get(https::PROXY_ID).is_some() {
+            tokio::time::sleep(https::MOVE_DELAY).await;
+        }
         // Certificates come first: a proxy that cannot be changed must not let them expire.
         let changed =
             term.write(|tx| add_keys(tx, term.clock.now()).and_then(|()| follow(tx, term.clock.now()))).await?;

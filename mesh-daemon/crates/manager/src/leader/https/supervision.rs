@@ -60,10 +60,12 @@ impl Duty for Supervision {
             reports = term.nodes.proxy_reports(view, &question).await;
             self.checked_at = Some(Instant::now());
         }
+        // A task that has started since would count as an old one.
+        let latest = &term.store.view();
         for service in due {
             let found = status(view, service, &reports).filter(|_| question.reads_firewall);
             let mut next = found.or_else(|| service.site_status.clone()).unwrap_or_default();
-            next.bad_release = bad_release(view, service, &reports, term.clock.now()).or(service.bad_release());
+            next.bad_release = bad_release(latest, service, &reports, term.clock.now()).or(service.bad_release());
             if next != service.site_status.clone().unwrap_or_default() {
                 let store = |stored: &mut Service| stored.site_status = Some(next.clone());
                 term.write(|tx| Ok(tx.modify::<Service>(service.id, store)?)).await?;
