@@ -24,6 +24,7 @@ pub mod loop_disk;
 pub mod meshd;
 pub mod netns;
 pub mod nodes;
+mod outages;
 pub mod packet;
 pub mod pcap;
 pub mod postgres;

@@ -3,21 +3,14 @@
 //! Both sides sort the items into buckets by their keys, and add up the hashes of each bucket's items. An item that the two encode
 //! differently, as two versions may, is only sent again.
 
-use sha2::{Digest as _, Sha256};
-
 use super::assignment::{Assignments, Item, ItemKey};
 use super::meta::Meta;
+use super::short_hash;
 
 /// A bucket costs 8 bytes, and one that differs costs its items.
 const ITEMS_PER_BUCKET: usize = 16;
 /// A node with more items has fuller buckets. A longer digest is ignored.
 pub const MAX_BUCKETS: usize = 1 << 14;
-
-/// The first 64 bits of the SHA-256.
-#[must_use]
-pub fn hash(bytes: &[u8]) -> u64 {
-    u64::from_le_bytes(Sha256::digest(bytes).first_chunk().copied().unwrap_or_default())
-}
 
 /// The number of buckets for so many items. There is always one, so that every leader that knows digests answers with its differences.
 #[must_use]
@@ -57,7 +50,7 @@ impl Item {
     /// The hash of its content. That of a task omits the metadata, which [`Item::Progress`] does not keep current.
     #[must_use]
     pub fn hash(&self) -> u64 {
-        let encode = |item: &Self| hash(&serde_json::to_vec(item).unwrap_or_default());
+        let encode = |item: &Self| short_hash::of(&serde_json::to_vec(item).unwrap_or_default());
         let Self::Task(assigned) = self else { return encode(self) };
         let mut assigned = assigned.clone();
         assigned.task.meta = Meta::default();

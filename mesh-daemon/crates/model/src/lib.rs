@@ -96,6 +96,7 @@ pub mod resources;
 pub mod revision;
 pub mod schedule;
 pub mod service;
+pub mod short_hash;
 pub mod signal;
 pub mod silence;
 pub mod standalone;

@@ -1,7 +1,7 @@
 //! A hash chain over the applied transactions, by which managers find out that their histories differ.
 
-use mesh_model::digest;
 use mesh_model::meta::Version;
+use mesh_model::short_hash;
 use serde::{Deserialize, Serialize};
 
 use super::change::Proposal;
@@ -23,7 +23,7 @@ impl Lineage {
         let mut bytes = Vec::from(before.hash.to_le_bytes());
         bytes.extend(proposal.at.as_nanosecond().to_le_bytes());
         bytes.extend(proposal.changes.iter().flat_map(|change| change.target().1.to_le_bytes()));
-        Self { hash: digest::hash(&bytes), ..before }
+        Self { hash: short_hash::of(&bytes), ..before }
     }
 
     /// Whether the two cannot result from the same log. Chains with different beginnings prove nothing.

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use mesh_datapath::sleep::WAKE_TIMEOUT;
-use mesh_model::digest;
 use mesh_model::https::{CHALLENGE_PATH, HTTP_PORT, HTTPS_PORT, PROXY_DIRECTORY, Site, THUMBPRINT_VARIABLE};
+use mesh_model::short_hash;
 use serde_json::{Value, json};
 
 use super::access_log;
@@ -74,7 +74,7 @@ pub(super) fn render(plan: &Plan, snippets: &Snippets) -> Value {
 
 /// Caddy waits for [`HANDOVER_DELAY`] only if a listener goes. So each server also listens at a loopback address that follows from the rest.
 fn mark(config: &mut Value) {
-    let [a, b, c, ..] = digest::hash(config.to_string().as_bytes()).to_le_bytes();
+    let [a, b, c, ..] = short_hash::of(config.to_string().as_bytes()).to_le_bytes();
     // The last address of the loopback network is for broadcasts.
     let address = Ipv4Addr::new(127, a, b, c.min(254));
     for (name, port) in ["plain", "secure"].into_iter().zip(MARK_PORTS) {

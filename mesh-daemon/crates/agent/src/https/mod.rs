@@ -7,7 +7,7 @@
 //! | `caddy` | the ways into a running Caddy: its admin socket, its listeners and its own check of a snippet |
 //! | `driver` | keeps one proxy up to date |
 //! | `access_log`, `counts` | the requests of each replica |
-//! | `status` | what the rest of the node learns of the proxies |
+//! | `status`, `report` | what the rest of the node learns of the proxies |
 
 mod access_log;
 mod caddy;
@@ -15,6 +15,7 @@ mod config;
 mod counts;
 pub(crate) mod driver;
 pub(crate) mod plan;
+mod report;
 pub(crate) mod status;
 #[cfg(test)]
 mod tests;

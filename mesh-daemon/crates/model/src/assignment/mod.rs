@@ -522,7 +522,7 @@ pub fn only<K: Ord + Copy, V: Clone>(map: &OrdMap<K, V>, keys: impl Iterator<Ite
 
 #[test]
 fn a_large_map_and_its_changed_clone_differ_in_the_keys_that_a_walk_finds() {
-    let mut draws = (0_u32..).map(|count| super::digest::hash(&count.to_le_bytes()));
+    let mut draws = (0_u32..).map(|count| super::short_hash::of(&count.to_le_bytes()));
     let mut map = OrdMap::<u64, u64>::new();
     for round in 0..1500 {
         let before = map.clone();

@@ -7,9 +7,9 @@ pub mod status;
 use std::fmt;
 use std::time::Duration;
 
-use super::digest;
 use super::id::{NetworkId, ServiceId};
 use super::meta::Labels;
+use super::short_hash;
 
 /// Service label with the sites, each as `HOST[/PREFIX]:PORT`.
 pub const SITES_LABEL: &str = "mesh.https";
@@ -209,7 +209,7 @@ pub fn has_sites(labels: &Labels) -> bool {
 pub fn fingerprint<'a>(labels: &Labels, chain_of: impl Fn(&Host) -> Option<&'a str>) -> u64 {
     let own = [SITES_LABEL, SNIPPET_LABEL].map(|label| labels.get(label).map_or("", String::as_str));
     let chains = Vec::from_iter(sites(labels).iter().map(|site| chain_of(&site.host).unwrap_or_default()));
-    digest::hash([own.join("\0"), chains.join("\0")].join("\0").as_bytes())
+    short_hash::of([own.join("\0"), chains.join("\0")].join("\0").as_bytes())
 }
 
 /// The image of the proxy, by the labels of the cluster.
