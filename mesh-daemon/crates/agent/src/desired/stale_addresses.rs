@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use mesh_model::assignment::{Assignments, Backend, ServiceEndpoint};
+use mesh_model::https::PROXY_NETWORK_ID;
 use mesh_model::id::{NetworkId, ServiceId, TaskId};
 use mesh_model::service::Protocol;
 use tokio::time::Instant;
@@ -57,6 +58,8 @@ impl Upstreams {
         for (task, left_at) in unsound {
             let addresses =
                 task.networks.iter().flat_map(|it| it.addresses.iter().map(|cidr| (it.network_id, cidr.address)));
+            // A task outlasts its place in the proxy for sites, which would count the answers of a new release for it.
+            let addresses = addresses.filter(|(network, _)| !task.draining || *network != PROXY_NETWORK_ID);
             for (network, address) in addresses.filter(|it| left_at.is_none() || taken.insert(*it)) {
                 let ports = task.http_ports.iter().filter(|port| open.contains(&(task.service, network, **port)));
                 let ports = Vec::from_iter(ports.take(room).map(|port| SocketAddr::new(address, *port)));
