@@ -82,6 +82,8 @@ pub struct Client {
     runtime: tokio::runtime::Runtime,
     /// The API version of a Docker Engine that has refused [`VERSION`].
     older: std::sync::OnceLock<String>,
+    /// The time for a request whose answer is read whole.
+    timeout: Duration,
 }
 
 impl Client {
@@ -90,7 +92,13 @@ impl Client {
         let Endpoint { host, address } = Endpoint::new(selected)?;
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the runtime")?;
-        Ok(Self { selected: selected.to_owned(), host, address, runtime, older: std::sync::OnceLock::new() })
+        let older = std::sync::OnceLock::new();
+        Ok(Self { selected: selected.to_owned(), host, address, runtime, older, timeout: Duration::MAX })
+    }
+
+    /// Lets a request fail with [`tokio::time::error::Elapsed`] after this time. Streams and uploads have no limit.
+    pub(super) fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
     }
 
     /// Sends a GET and decodes the JSON response.
@@ -214,10 +222,12 @@ impl Client {
 
     fn exchange(&self, method: Method, path: &str, body: Bytes, headers: &[(&str, String)]) -> Result<Bytes> {
         let once = || {
-            self.runtime.block_on(async {
+            let answer = async {
                 let response = self.send(method.clone(), path, full_body(body.clone()), headers).await?;
                 Ok(response.into_body().collect().await.context("read the response")?.to_bytes())
-            })
+            };
+            let answer = self.runtime.block_on(async { tokio::time::timeout(self.timeout, answer).await });
+            answer.with_context(|| format!("meshd at {} does not answer", self.host))?
         };
         if method == Method::GET { self.repeating(once) } else { once() }
     }
