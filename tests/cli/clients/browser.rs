@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A program and all that it starts, until it is dropped.
-pub(super) struct Server(Child);
+pub(super) struct Server(pub(super) Child);
 
 impl Server {
     /// Starts it, and returns what follows `marker` in its output.
@@ -63,9 +63,15 @@ impl Browser {
     /// Waits until the first element that a selector finds shows a text.
     #[track_caller]
     pub(super) fn until_text(&self, selector: &str, text: &str) {
-        let (begun, expression) = (Instant::now(), format!("document.querySelector({})?.textContent", json!(selector)));
-        while !self.eval(&expression).as_str().is_some_and(|shown| shown.contains(text)) {
-            assert!(begun.elapsed() < TIMEOUT, "{selector} lacks {text:?}: {}", self.eval("document.body.innerText"));
+        self.until(&format!("document.querySelector({})?.textContent.includes({})", json!(selector), json!(text)));
+    }
+
+    /// Waits until an expression in the page is true.
+    #[track_caller]
+    pub(super) fn until(&self, expression: &str) {
+        let begun = Instant::now();
+        while self.eval(expression) != true {
+            assert!(begun.elapsed() < TIMEOUT, "not {expression}: {}", self.eval("document.body.innerText"));
             std::thread::sleep(Duration::from_millis(100));
         }
     }

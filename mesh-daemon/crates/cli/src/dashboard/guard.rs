@@ -15,10 +15,14 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
     form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
 /// Path, type and content. They say nothing of the swarm, and need no token.
-const FILES: [(&str, &str, &str); 5] = [
+const FILES: [(&str, &str, &str); 9] = [
     ("/", "text/html; charset=utf-8", include_str!("page/index.html")),
     ("/style.css", "text/css", include_str!("page/style.css")),
     ("/page.js", "text/javascript", include_str!("page/page.js")),
+    ("/details.js", "text/javascript", include_str!("page/details.js")),
+    ("/elements.js", "text/javascript", include_str!("page/elements.js")),
+    ("/freshness.js", "text/javascript", include_str!("page/freshness.js")),
+    ("/trouble.js", "text/javascript", include_str!("page/trouble.js")),
     ("/map.js", "text/javascript", include_str!("page/map.js")),
     ("/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
 ];

@@ -2,14 +2,20 @@
 //!
 //! The page gets [`picture`] and the logs of tasks, and never the API itself.
 
+mod daemon;
 mod guard;
+mod observer;
 mod picture;
+mod query;
+mod records;
+mod stacks;
 mod surveys;
+mod volumes;
 
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use http_body_util::Full;
@@ -22,8 +28,9 @@ use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
+use self::daemon::Daemon;
 use self::guard::Route;
-use self::picture::Picture;
+use self::observer::Observer;
 use super::client::Client;
 use super::{columns, task, types};
 
@@ -32,8 +39,6 @@ const MAX_CONNECTIONS: usize = 32;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for one request, the daemon's answers included.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// All tabs share one picture for so long.
-const PICTURE_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_LINES: usize = 200;
 
 #[derive(clap::Args)]
@@ -44,16 +49,16 @@ pub(super) struct Args {
 }
 
 struct Dashboard {
-    client: Arc<Client>,
+    daemon: Arc<Daemon>,
     token: String,
-    picture: Mutex<(Picture, Option<(Instant, Bytes)>)>,
+    observer: Mutex<Observer>,
 }
 
 pub(super) fn run(client: Client, args: &Args) -> Result<()> {
     // A worker or a wrong host is an error of the command, not of the page.
     client.get::<Vec<types::Node>>("/nodes")?;
     let token = hex::encode(rand::random::<[u8; 16]>());
-    let dashboard = Arc::new(Dashboard { client: client.into(), token, picture: Mutex::default() });
+    let dashboard = Arc::new(Dashboard { daemon: Daemon::new(client).into(), token, observer: Mutex::default() });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the runtime")?;
     runtime.block_on(async {
         let bound = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await;
@@ -85,30 +90,26 @@ async fn answer(dashboard: Arc<Dashboard>, request: Request<Incoming>) -> Result
         Ok(route) => tokio::task::spawn_blocking(move || dashboard.content(route)).await,
         Err((status, why)) => return Ok(guard::response(status, guard::TEXT, why.into())),
     };
-    Ok(match content.map_err(anyhow::Error::from).flatten() {
-        Ok((kind, body)) => guard::response(StatusCode::OK, kind, body),
-        Err(error) => guard::response(StatusCode::BAD_GATEWAY, guard::TEXT, format!("{error:#}").into()),
+    Ok(match content {
+        Ok(Ok((kind, body))) => guard::response(StatusCode::OK, kind, body),
+        Ok(Err(sentence)) => guard::response(StatusCode::BAD_GATEWAY, guard::TEXT, sentence.into()),
+        Err(_) => {
+            guard::response(StatusCode::INTERNAL_SERVER_ERROR, guard::TEXT, "meshctl dashboard has failed.".into())
+        }
     })
 }
 
 impl Dashboard {
-    fn content(&self, route: Route) -> Result<(&'static str, Bytes)> {
+    /// An error is a sentence for the page.
+    fn content(&self, route: Route) -> Result<(&'static str, Bytes), String> {
         Ok(match route {
             Route::File(kind, text) => (kind, text.into()),
-            Route::Picture => ("application/json", self.picture()?),
+            Route::Picture => ("application/json", self.observer.lock().report(&self.daemon).to_string().into()),
             Route::Logs(id) => {
-                let task = self.client.get(&format!("/tasks/{id}"))?;
-                (guard::TEXT, task::log_tail(&self.client, &task, LOG_LINES)?.into())
+                let client = self.daemon.client();
+                let log = client.get(&format!("/tasks/{id}")).and_then(|it| task::log_tail(&client, &it, LOG_LINES));
+                (guard::TEXT, log.map_err(|error| self.daemon.explain(&error))?.into())
             }
         })
-    }
-
-    fn picture(&self) -> Result<Bytes> {
-        let (picture, last) = &mut *self.picture.try_lock_for(REQUEST_TIMEOUT).context("the daemon does not answer")?;
-        if let Some((_, json)) = last.as_ref().filter(|(at, _)| at.elapsed() < PICTURE_INTERVAL) {
-            return Ok(json.clone());
-        }
-        let json = Bytes::from(picture.take(&self.client)?.to_string());
-        Ok(last.insert((Instant::now(), json)).1.clone())
     }
 }

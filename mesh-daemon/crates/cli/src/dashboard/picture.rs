@@ -1,93 +1,57 @@
 //! All that the dashboard's page shows, as one document. It has no environments, arguments or payloads.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::time::Instant;
+use std::collections::BTreeMap;
 
-use anyhow::Result;
 use mesh_deployment::planner::Live;
+use mesh_model::service::STACK_LABEL;
 use serde_json::{Value, json};
 
-use super::super::client::{Client, escape, filters};
-use super::super::formatter::image;
+use super::daemon::Daemon;
+use super::records::Records;
 use super::surveys::Surveys;
-use crate::conditions;
-use crate::types::{Deployment, Flow, Flows, Network, Node, NodeUsage, Revision, Task};
+use super::volumes;
+use crate::formatter::image;
+use crate::types::{Flow, Network, Node, ServiceState, Task};
 
-const STACK_LABEL: &str = "com.docker.stack.namespace";
-/// The services in trouble whose ended tasks are read, and the stacks whose revisions are.
-const MAX_REQUESTS: usize = 30;
+/// The reasons for which packets are dropped while tasks start and stop. They tell of no fault if the called service is well.
+const DROPS_OF_CHANGE: [&str; 9] = [
+    "Asleep",
+    "NoBackend",
+    "NoNeighbour",
+    "NotAttached",
+    "UnknownContext",
+    "UnknownEndpoint",
+    "UnknownFlow",
+    "UnknownNeighbour",
+    "UnknownSender",
+];
 
-/// What the next picture needs of the last.
-#[derive(Default)]
-pub(super) struct Picture {
-    /// The bytes that each node had counted for each service.
-    bytes: BTreeMap<(String, String), u64>,
-    counted_at: Option<Instant>,
-    surveys: Surveys,
-}
-
-impl Picture {
-    pub(super) fn take(&mut self, client: &Arc<Client>) -> Result<Value> {
-        self.surveys.refresh(client);
-        let services = conditions::list(client, None)?;
-        let networks: Vec<Network> = client.get("/networks")?;
-        let networks = networks.iter().map(|network| (network.id.as_str(), network)).collect();
-        let nodes: Vec<Node> = client.get("/nodes")?;
-        // dockerd has neither.
-        let [ever, lately] =
-            ["", "?seconds=60"].map(|query| client.get::<Flows>(&format!("/mesh/flows{query}")).unwrap_or_default());
-        let recent: BTreeMap<_, _> = lately.flows.iter().map(|flow| (flow.key(), flow)).collect();
-        let rates = self.rates(client.get("/mesh/usage").unwrap_or_default());
-        let stacks: BTreeSet<_> = services.iter().filter_map(|it| it.service.spec.labels.get(STACK_LABEL)).collect();
-        let revisions =
-            |name: &&String| client.get::<Vec<Revision>>(&format!("/mesh/stacks/{}/revisions", escape(name)));
-        let stacks: BTreeMap<_, _> =
-            stacks.iter().take(MAX_REQUESTS).map(|name| (name, revisions(name).unwrap_or_default())).collect();
-        Ok(json!({
-            "host": client.selected,
-            "services": Vec::from_iter(services.iter().map(|it| service(it, &networks, rates.get(&it.service.id).copied()))),
-            "nodes": Vec::from_iter(nodes.iter().map(node)),
-            "tasks": Vec::from_iter(tasks(client, &services)?.values().map(task)),
-            "flows": Vec::from_iter(ever.flows.iter().map(|it| flow(it, recent.get(&it.key()).copied()))),
-            "silent": lately.silent_nodes,
-            "stacks": stacks,
-            "deployments": client.get::<Vec<Deployment>>("/mesh/deployments").unwrap_or_default(),
-            "volumes": self.surveys.volumes(&client.get::<Vec<_>>("/mesh/volumes?recorded=1").unwrap_or_default()),
-            "sites": self.surveys.sites(),
-            "findings": self.surveys.findings(),
-            "loads": self.surveys.loads(),
-        }))
-    }
-
-    /// Bytes a second towards each service, of the nodes that have answered twice.
-    fn rates(&mut self, nodes: Vec<NodeUsage>) -> BTreeMap<String, u64> {
-        let of_node = |node: NodeUsage| {
-            node.services.into_iter().map(move |it| ((node.node_id.clone(), it.service_id), it.bytes))
-        };
-        let (now, mut rates) = (nodes.into_iter().flat_map(of_node).collect::<BTreeMap<_, _>>(), BTreeMap::new());
-        if let Some(then) = self.counted_at {
-            let millis = u64::try_from(then.elapsed().as_millis()).unwrap_or(u64::MAX).max(1);
-            for (key, bytes) in &now {
-                let more = self.bytes.get(key).map_or(0, |before| bytes.saturating_sub(*before));
-                *rates.entry(key.1.clone()).or_default() += more.saturating_mul(1000) / millis;
-            }
-        }
-        (self.bytes, self.counted_at) = (now, Some(Instant::now()));
-        rates
-    }
-}
-
-/// The tasks that run or are to, and the ended ones of services in trouble, which tell why.
-fn tasks(client: &Client, services: &[Live]) -> Result<BTreeMap<String, Task>> {
-    let troubled = services.iter().filter(|it| !it.condition.state.has_converged()).map(|it| &it.service);
-    let troubled = Vec::from_iter(troubled.take(MAX_REQUESTS).map(|it| ("service", it.id.as_str())));
-    let mut tasks: Vec<Task> = client.get(&format!("/tasks{}", filters(&[("desired-state", "running")])))?;
-    if !troubled.is_empty() {
-        // One of them may have been removed meanwhile.
-        tasks.extend(client.get::<Vec<Task>>(&format!("/tasks{}", filters(&troubled))).unwrap_or_default());
-    }
-    Ok(tasks.into_iter().filter(|task| !task.service_id.is_empty()).map(|task| (task.id.clone(), task)).collect())
+pub(super) fn render(daemon: &Daemon, records: &Records, surveys: &Surveys) -> Value {
+    let networks = records.networks.iter().map(|network| (network.id.as_str(), network)).collect();
+    let rates = surveys.rates();
+    let services = records.services.iter().map(|it| service(it, &networks, rates.get(&it.service.id).copied()));
+    let states = BTreeMap::from_iter(records.services.iter().map(|it| (&it.service.spec.name, it.condition.state)));
+    let (ever, lately) = (surveys.flows.current(), surveys.recent_flows.current());
+    let recent = BTreeMap::from_iter(lately.iter().flat_map(|it| &it.flows).map(|flow| (flow.key(), flow)));
+    let flows = ever.filter(|_| lately.is_some()).into_iter().flat_map(|it| &it.flows);
+    let flows = flows.map(|it| flow(it, recent.get(&it.key()).copied(), states.get(&it.destination).copied()));
+    json!({
+        "host": daemon.client().selected,
+        "services": Vec::from_iter(services),
+        "nodes": Vec::from_iter(records.nodes.iter().map(node)),
+        "tasks": Vec::from_iter(records.tasks.values().map(task)),
+        "flows": Vec::from_iter(flows),
+        "silent": lately.map(|it| &it.silent_nodes),
+        "stacks": records.stacks.render(),
+        "deployments": records.deployments,
+        "volumes": volumes::render(records, surveys.sizes.current()),
+        "moves": Vec::from_iter(volumes::open_moves(records)),
+        "sites": surveys.sites(),
+        "findings": surveys.findings(),
+        "findingsAge": surveys.doctor.age().map(|age| age.as_millis()),
+        "gaps": surveys.gaps(daemon),
+        "loads": surveys.loads(),
+    })
 }
 
 fn service(Live { service, condition }: &Live, networks: &BTreeMap<&str, &Network>, bytes: Option<u64>) -> Value {
@@ -145,9 +109,10 @@ fn task(task: &Task) -> Value {
 }
 
 /// A pair that was ever seen, with its counts of the last minute.
-fn flow(ever: &Flow, recent: Option<&Flow>) -> Value {
+fn flow(ever: &Flow, recent: Option<&Flow>, callee: Option<ServiceState>) -> Value {
     let none = Flow::default();
     let recent = recent.unwrap_or(&none);
+    let is_well = matches!(callee, Some(ServiceState::Healthy | ServiceState::Progressing));
     json!({
         "from": ever.source,
         "to": ever.destination,
@@ -157,6 +122,7 @@ fn flow(ever: &Flow, recent: Option<&Flow>) -> Value {
         "refused": recent.refused,
         "audited": recent.audited,
         "dropped": recent.drops.values().sum::<u64>(),
+        "hasLastingDrops": recent.drops.keys().any(|reason| !is_well || !DROPS_OF_CHANGE.contains(&reason.as_str())),
         "reasons": recent.drops_text(),
     })
 }

@@ -1,6 +1,8 @@
 // Lays the map of services out in columns, from clients to what they call, and draws it.
 
 const WIDTH = 164, HEIGHT = 54, GAP_X = 124, GAP_Y = 26, LANE = 10, MARGIN = 12;
+// A longer name takes further lines, because a cut one may read like another.
+const MAX_LINE = 16, LINE_HEIGHT = 16;
 // A column is centred, but begins within the first screen.
 const MAX_INDENT = 240;
 
@@ -98,20 +100,27 @@ function drawLabels(edges) {
   });
 }
 
+// Breaks a name after its separators where that is possible.
+function lines(name) {
+  const parts = name.match(new RegExp(`[^-_]{1,${MAX_LINE - 1}}[-_]?|.`, 'g'));
+  return parts.reduce((all, part) => (all.at(-1).length + part.length > MAX_LINE ? [...all, part] : all.with(-1, all.at(-1) + part)), ['']);
+}
+
 function drawBox(box) {
   const cut = (text, most) => (text.length > most ? `${text.slice(0, most - 1)}…` : text);
   const opens = box.id ? { 'data-service': box.id } : box.filter && { 'data-filter': box.filter };
   const button = opens && { tabindex: 0, role: 'button', 'data-key': `map ${box.id ?? box.key}`, ...opens };
-  const transform = `translate(${left(box)} ${box.y - HEIGHT / 2})`;
+  const transform = `translate(${left(box)} ${box.y - box.height / 2})`;
   return svg('g', { class: `box ${box.kind}`, transform, ...button }, svg('title', {}, `${box.name}: ${box.note}`),
-    svg('rect', { width: WIDTH, height: HEIGHT, rx: 10 }), svg('circle', { cx: 17, cy: 19, r: 4.5 }),
-    svg('text', { x: 29, y: 24, class: 'name' }, cut(box.name, 17)),
-    svg('text', { x: 12, y: 43, class: 'note' }, cut(box.note, 25)));
+    svg('rect', { width: WIDTH, height: box.height, rx: 10 }), svg('circle', { cx: 17, cy: 19, r: 4.5 }),
+    svg('text', { class: 'name' }, ...lines(box.name).map((line, at) => svg('tspan', { x: 29, y: 24 + at * LINE_HEIGHT }, line))),
+    svg('text', { x: 12, y: box.height - 11, class: 'note' }, cut(box.note, 25)));
 }
 
 // Each box is an end of some edge, and an edge names its ends by their keys.
 export function drawMap(ends, calls) {
-  const boxes = new Map(ends.map((end) => [end.key, { ...end, column: 0, height: HEIGHT, calls: [], neighbours: [] }]));
+  const heightOf = (end) => HEIGHT + (lines(end.name).length - 1) * LINE_HEIGHT;
+  const boxes = new Map(ends.map((end) => [end.key, { ...end, column: 0, height: heightOf(end), calls: [], neighbours: [] }]));
   const edges = calls.map((call) => ({ ...call, from: boxes.get(call.from), to: boxes.get(call.to) }));
   for (const { from, to } of edges) { from.calls.push(to); to.isCalled = true; }
   rank([...boxes.values()]);

@@ -1,5 +1,10 @@
 //! The page of `meshctl dashboard` in Chromium.
 
+mod age;
+mod mock_daemon;
+mod page;
+mod parts;
+
 use std::process::Command;
 
 use jiff::Timestamp;
@@ -101,8 +106,8 @@ fn a_large_swarm_is_shown_by_keyboard_and_on_a_phone_and_markup_stays_text() {
     let call = Flow { source: "t0_0".to_owned(), destination: "t1_1".to_owned(), connections: 1, ..Flow::default() };
     manager.served.cluster.flows.lock().unwrap().values_mut().for_each(|flows| flows.push(call.clone()));
     browser.eval("document.getElementById('filter').value = ''");
-    browser.until_text("#map [data-filter=t1_]", "12 services");
-    browser.eval("document.querySelector('#map [data-filter=t1_]').focus()");
+    browser.until_text("#map [data-filter='stack:t1']", "12 services");
+    browser.eval("document.querySelector(`#map [data-filter='stack:t1']`).focus()");
     browser.press(ENTER);
     browser.until_text("#map", "t1_1");
 
