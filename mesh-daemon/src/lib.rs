@@ -20,6 +20,7 @@ pub use mesh_dns as dns;
 pub use mesh_images as images;
 pub use mesh_manager as manager;
 pub use mesh_model as model;
+pub use mesh_notifications as notifications;
 pub use mesh_requests as requests;
 pub use mesh_runtime as runtime;
 pub use mesh_store as store;

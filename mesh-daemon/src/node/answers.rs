@@ -1,6 +1,6 @@
 //! This node's answers to the questions of managers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 
@@ -16,6 +16,7 @@ use crate::model::https::status::{ProxyQuestion, ProxyReport};
 use crate::model::https::{HTTP_PORT, HTTPS_PORT};
 use crate::model::id::TaskId;
 use crate::model::inspection::Inspections;
+use crate::model::kept_log::{KeptLog, LogScope};
 use crate::model::volume::FoundCopy;
 use crate::report::chain;
 use crate::requests::{Answer, Answers, EngineCall, Refusal, has_prefix};
@@ -87,6 +88,14 @@ impl Answers for NodeContext {
             let checked = self.snapshot.snippet_error(&self.runtime, &snippet).await;
             checked.map_err(|error| RpcError::new(Code::Unavailable, chain(&error)))
         })
+    }
+
+    fn kept_logs(&self, scope: LogScope) -> Answer<'_, Vec<KeptLog>> {
+        Box::pin(async move { Ok(self.runtime.kept_logs(&scope)) })
+    }
+
+    fn connections(&self, tasks: Vec<TaskId>) -> Answer<'_, BTreeMap<TaskId, BTreeSet<u64>>> {
+        Box::pin(inspection::connections(self.runtime.as_ref(), tasks))
     }
 
     fn import_step(&self, step: types::HostStep) -> Answer<'_, Result<types::HostAnswer, Refusal>> {

@@ -346,7 +346,7 @@ impl api::LocalTasks for FakeCluster {
 }
 
 impl api::Peers for FakeCluster {
-    fn logs(&self, task: TaskId, options: LogOptions) -> ApiFuture<'_, BoxStream<'static, LogLine>> {
+    fn logs(&self, _: NodeId, task: TaskId, options: LogOptions) -> ApiFuture<'_, BoxStream<'static, LogLine>> {
         async move {
             if *self.lost.lock().unwrap_or_else(std::sync::PoisonError::into_inner) == Some(task) {
                 return Err(api::Error::unavailable("its node does not answer"));

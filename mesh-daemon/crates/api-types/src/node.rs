@@ -9,6 +9,12 @@ wire! {
         addresses "Addresses"?: Vec<String>,
         volumes "Volumes"?: Vec<String>,
     }
+    /// `Stops` has a sentence for each thing that a shutdown of the host would stop. `Moving` names the services that run on no other
+    /// node yet, but can.
+    Shutdown {
+        stops "Stops": Vec<String>,
+        moving "Moving": Vec<String>,
+    }
     Node {
         id "ID": String,
         version "Version": Version,

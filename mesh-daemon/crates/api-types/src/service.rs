@@ -20,6 +20,7 @@ wire! {
         job_status "JobStatus"?: Option<JobStatus>,
         autoscale "Autoscale"?: Option<Autoscale>,
         schedule "Schedule"?: Option<Schedule>,
+        last_move "LastMove"?: Option<LastMove>,
     }
 
     /// The runs of a scheduled job. `LastResult` is `succeeded`, `failed` or `timed_out`. A mesh extension.
@@ -38,6 +39,12 @@ wire! {
         max "Max": u64,
         changed_at "ChangedAt"?: String,
         reason "Reason"?: String,
+    }
+    /// The last replica that the swarm has begun to move by itself, with its new task. A mesh extension.
+    LastMove {
+        task_id "TaskID": String,
+        from_node_id "FromNodeID": String,
+        at "At": String,
     }
     Endpoint {
         spec "Spec": EndpointSpec,

@@ -5,6 +5,10 @@ pub use mesh_model::cluster::COPY_OF_LABEL;
 use super::{Labels, TlsInfo, Version, wire};
 
 wire! {
+    /// An empty URL turns the notifications off. A mesh extension.
+    NotificationSettings {
+        url "URL": String,
+    }
     Swarm {
         id "ID": String,
         version "Version": Version,

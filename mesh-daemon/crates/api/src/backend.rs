@@ -166,8 +166,8 @@ pub trait LocalTasks: Send + Sync + 'static {
 
 /// Other nodes, as a manager reaches them.
 pub trait Peers: Send + Sync + 'static {
-    /// Streams a task's logs from the node that runs it.
-    fn logs(&self, task: TaskId, options: LogOptions) -> ApiFuture<'_, BoxStream<'static, LogLine>>;
+    /// Streams a task's logs from its node.
+    fn logs(&self, node: NodeId, task: TaskId, options: LogOptions) -> ApiFuture<'_, BoxStream<'static, LogLine>>;
 
     /// Connects to another node's Docker API, served there by [`crate::Api::serve_manager`]. Works only on managers.
     fn reach(&self, node: NodeId) -> ApiFuture<'_, Box<dyn Connection>>;

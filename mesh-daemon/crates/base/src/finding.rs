@@ -29,6 +29,9 @@ pub struct Finding {
     /// Suggested fix; may be empty.
     #[serde(default)]
     pub fix: String,
+    /// The id of a node whose absence would explain it. If that node is down, its own finding takes the place of this one.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub cause: String,
 }
 
 impl Finding {
@@ -47,7 +50,20 @@ impl Finding {
         Self::new(check, Level::Broken, found, fix)
     }
 
+    /// Sets the [cause](Self::cause).
+    #[must_use]
+    pub fn because_of(self, node: impl ToString) -> Self {
+        Self { cause: node.to_string(), ..self }
+    }
+
     fn new(check: &str, level: Level, found: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self { node: String::new(), check: check.to_owned(), level, found: found.into(), fix: fix.into() }
+        Self {
+            node: String::new(),
+            check: check.to_owned(),
+            level,
+            found: found.into(),
+            fix: fix.into(),
+            cause: String::new(),
+        }
     }
 }

@@ -1,9 +1,10 @@
 //! `meshctl ps`, `stop`, `kill` and `rm`, and container lookup for other commands.
 
 use anyhow::Result;
+use hyper::Method;
 use jiff::Timestamp;
 
-use super::batch::Batch;
+use super::batch::{Batch, bare};
 use super::client::{Client, escape, filter_pairs, filters, is_not_found};
 use super::columns::{Listing, Style};
 use super::formatter::{ago, short};
@@ -123,7 +124,15 @@ fn name(container: &types::ContainerSummary) -> &str {
 
 /// Finds a container by name, ID prefix or task name (`web.1`).
 pub(super) fn find(client: &Client, given: &str) -> Result<types::ContainerDetails> {
-    let unknown = match client.get(&format!("/containers/{}/json", escape(given))) {
+    client.repeating(|| client.block_on(look_up(client, given)))
+}
+
+async fn inspect(client: &Client, name: &str) -> Result<types::ContainerDetails> {
+    client.request_json(Method::GET, &format!("/containers/{}/json", escape(name))).await
+}
+
+async fn look_up(client: &Client, given: &str) -> Result<types::ContainerDetails> {
+    let unknown = match inspect(client, given).await {
         Err(error) if is_not_found(&error) => error,
         found => return found,
     };
@@ -131,7 +140,7 @@ pub(super) fn find(client: &Client, given: &str) -> Result<types::ContainerDetai
     if !given.contains('.') {
         return Err(unknown);
     }
-    let all: Vec<types::ContainerSummary> = client.get("/containers/json?all=1")?;
+    let all: Vec<types::ContainerSummary> = client.request_json(Method::GET, "/containers/json?all=1").await?;
     let of_task = |container: &&types::ContainerSummary| {
         name(container).strip_prefix(given).is_some_and(|rest| rest.starts_with('.') && rest.len() > 1)
     };
@@ -139,9 +148,51 @@ pub(super) fn find(client: &Client, given: &str) -> Result<types::ContainerDetai
     // Prefer the running task of the slot, then the newest.
     of_task.sort_by_key(|container| (container.state == "running", container.created));
     match of_task.pop() {
-        Some(one) => client.get(&format!("/containers/{}/json", one.id)),
+        Some(one) => inspect(client, &one.id).await,
         None => Err(unknown),
     }
+}
+
+/// As [`find`], but the name of a service stands for one of its running tasks.
+pub(super) fn find_running(client: &Client, given: &str) -> Result<types::ContainerDetails> {
+    client.repeating(|| client.block_on(running(client, given)))
+}
+
+/// As [`find_running`], beside other requests.
+pub(super) async fn running(client: &Client, given: &str) -> Result<types::ContainerDetails> {
+    let found = look_up(client, given).await;
+    // A name such as `db` may also be the start of a container's ID.
+    let is_meant =
+        |container: &types::ContainerDetails| container.name.strip_prefix('/') == Some(given) || container.id == given;
+    if given.contains('.') || found.as_ref().is_ok_and(is_meant) {
+        return found;
+    }
+    let service = client.request_json::<types::Service>(Method::GET, &format!("/services/{}", escape(given))).await;
+    let Some(service) = service.ok().filter(|service| service.spec.name == given) else {
+        return found.map_err(|error| {
+            if is_not_found(&error) { bare(format!("No such container or service: {given}")) } else { error }
+        });
+    };
+    let path = format!("/tasks{}", filters(&[("service", &service.id), ("desired-state", "running")]));
+    let mut tasks: Vec<types::Task> = client.request_json(Method::GET, &path).await?;
+    tasks.sort_by_key(|task| task.slot);
+    let mut last = Err(bare(format!("service {given} has no running task: see `meshctl service ps {given}`")));
+    // The node of a task may just have failed.
+    for status in
+        tasks.into_iter().filter(|task| task.status.state == "running").filter_map(|task| task.status.container_status)
+    {
+        last = inspect(client, &status.container_id).await;
+        if last.is_ok() {
+            break;
+        }
+    }
+    last
+}
+
+/// The name of a container without the ID of its task, as `web.1`.
+pub(super) fn slot_name(container: &types::ContainerDetails) -> &str {
+    let name = container.name.trim_start_matches('/');
+    mesh_model::id::TaskId::split_name(name).map_or(name, |(slot, _)| slot)
 }
 
 /// Finds the newest task of a slot (`web.1`). Returns `None` if the service cannot be looked up.

@@ -44,7 +44,7 @@ pub fn print(findings: &[Finding], args: &Args) -> Result<()> {
 /// Writes what is broken, then the warnings, each with its fix below.
 pub(super) fn write_trouble(out: &mut impl Write, findings: &[Finding]) -> Result<()> {
     let of_level = |level| findings.iter().filter(move |finding| finding.level == level);
-    for Finding { node, check, level, found, fix } in of_level(Level::Broken).chain(of_level(Level::Warning)) {
+    for Finding { node, check, level, found, fix, .. } in of_level(Level::Broken).chain(of_level(Level::Warning)) {
         let place = if node.is_empty() { String::new() } else { format!(" on {node}") };
         let [check, place, found, fix] = [check, &place, found, fix].map(|text| table::escaped(text, &[]));
         writeln!(out, "{:<8} {check}{place}: {found}", word(*level))?;

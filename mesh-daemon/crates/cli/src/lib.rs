@@ -9,6 +9,7 @@ pub mod columns;
 mod conditions;
 mod container;
 mod container_spec;
+mod cp;
 mod dashboard;
 mod dial_stdio;
 mod digests;
@@ -21,6 +22,7 @@ mod firewall;
 mod floating;
 mod flows;
 mod formatter;
+mod forward;
 #[cfg(test)]
 mod fuzz;
 mod help;
@@ -37,11 +39,13 @@ mod ports;
 mod push;
 mod registry;
 mod replica_load;
+mod run;
 mod service;
 mod shlex;
 mod site;
 mod stack;
 mod stdcopy;
+mod stdio;
 mod swarm;
 pub mod table;
 mod task;
@@ -148,8 +152,14 @@ enum Command<D: Subcommand> {
     Rm(container::Remove),
     /// Fetch the logs of a service, task or container.
     Logs(service::logs::Args),
-    /// Execute a command in a running container.
+    /// Execute a command in a running task of a service, or in a container.
     Exec(exec::Args),
+    /// Run a command in a new container with the image, settings and volumes of a service.
+    Run(run::Args),
+    /// Forward a port on this machine's loopback to a task of a service.
+    Forward(forward::Args),
+    /// Copy files between a task of a service and the local file system.
+    Cp(cp::Args),
     /// Display a live stream of services and their traffic rates, or of the replicas of one.
     Top(top::Args),
     /// Show who talks to whom: connections, refusals and drops.
@@ -233,6 +243,9 @@ pub fn main<D: Diagnostics>() -> Result<()> {
         Command::Rm(remove) => container::remove(&client()?, &remove),
         Command::Logs(args) => service::logs::any(&client()?, &args),
         Command::Exec(args) => exec::run(&client()?, &args),
+        Command::Run(args) => run::run(&client()?, args),
+        Command::Forward(args) => forward::run(&client()?, &args),
+        Command::Cp(args) => cp::run(&client()?, &args),
         Command::Top(args) => top::run(&client()?, &args),
         Command::Flows(args) => flows::run(&client()?, &args),
         Command::Explain(args) => explain::run(&client()?, &args),

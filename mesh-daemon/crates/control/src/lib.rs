@@ -11,6 +11,7 @@ mod find_object;
 pub mod https;
 pub mod ignored;
 pub mod import;
+pub mod one_off;
 pub mod pushed_images;
 pub mod revisions;
 pub mod services;

@@ -53,6 +53,14 @@ pub fn accepted() -> io::Result<Vec<Accepted>> {
     Ok(accepted_sockets()?.into_iter().map(|(connection, _)| connection).collect())
 }
 
+/// The cookies of those connections. The kernel gives no two sockets the same one.
+///
+/// # Errors
+/// The kernel has no `tcp_diag`.
+pub fn cookies() -> io::Result<BTreeSet<u64>> {
+    Ok(accepted_sockets()?.into_iter().map(|(_, socket)| u64::from_ne_bytes(socket.socket_id.cookie)).collect())
+}
+
 /// Resets those of them that `is_due` selects. One that stays has closed meanwhile, or the kernel lacks `CONFIG_INET_DIAG_DESTROY`.
 ///
 /// # Errors

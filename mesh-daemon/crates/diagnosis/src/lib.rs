@@ -13,6 +13,7 @@ mod flow_findings;
 mod listeners;
 mod party;
 mod service_findings;
+pub mod shutdown;
 mod update_findings;
 mod wrong_addresses;
 

@@ -348,6 +348,14 @@ impl<'a> Examined<'a> {
         ))
     }
 
+    /// The replica that the swarm has last moved by itself, while that runs.
+    pub(super) fn last_move(&self) -> Option<Finding> {
+        let last = self.service.last_move?;
+        let task = self.view.tasks().get(last.task).filter(|task| self.is_running(task))?;
+        let from = self.view.nodes().get(last.from?)?.name();
+        Some(Finding::ok(CHECK, format!("{} has moved there from {from} at {:.0}", self.label(task), last.begun)))
+    }
+
     /// Replicas that have come together on one node, as after a reboot of the other.
     pub(super) fn spread(&self) -> Option<Finding> {
         let name = self.name();
@@ -362,9 +370,12 @@ impl<'a> Examined<'a> {
         let could_move = self.service.replicas() > Some(1) && !spec.container.writes_shared_files();
         let node = self.node(first).filter(|_| could_move && wanted.iter().all(is_with_it))?;
         let found = format!("{name} has all its replicas on {}, and is down if that fails", node.name());
-        let has_label = self.service.spec.annotations.labels.contains_key(REBALANCE_LABEL);
-        let other = if has_label { "wait for its label" } else { "give it the label" };
-        let fix = format!("run `meshctl service update --force {name}`, or {other} {REBALANCE_LABEL}");
+        let unaided = if self.service.spec.annotations.labels.contains_key(REBALANCE_LABEL) {
+            format!("its label {REBALANCE_LABEL} decides whether they spread by themselves")
+        } else {
+            "by itself only a replica moves that listens on a port and has no long-lived connection".to_owned()
+        };
+        let fix = format!("`meshctl service restart {name}` spreads them now; {unaided}");
         self.view.nodes().iter().any(is_other).then(|| Finding::warning(CHECK, found, fix))
     }
 }

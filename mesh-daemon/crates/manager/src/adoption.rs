@@ -15,11 +15,10 @@ use mesh_model::node::{Availability, Node};
 use mesh_model::service::{Endpoint, Port, Service};
 use mesh_model::state::TaskState;
 use mesh_model::task::{NetworkAttachment, RestartCondition, Task, TaskSpec, TaskStatus};
-use mesh_store::{Tables, is_current, node_matches, template};
+use mesh_store::{Tables, is_current, is_mac_taken, node_matches, template};
 
 use super::action::Action;
 use super::allocator::{Allocator, addresses};
-use super::task_ids::is_mac_taken;
 
 /// A slot of a service: its number, or 0 and its node.
 type SlotKey = (Option<ServiceId>, u64, Option<NodeId>);

@@ -4,20 +4,13 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use mesh_model::id::TaskId;
-use mesh_model::mac::ROUTER;
-use mesh_store::Tables;
+use mesh_store::{Tables, is_mac_taken};
 
 /// Draws for one id. With a million tasks, one in a million draws is taken, so the last draw is used unchecked.
 const MAX_DRAWS: usize = 8;
 
 /// Generates task ids.
 pub type Ids = Box<dyn FnMut() -> TaskId + Send>;
-
-/// Whether the gateway or a stored task has the MAC addresses of this id. Ended tasks count, because a standalone
-/// container can start again.
-pub(super) fn is_mac_taken(view: &Tables, id: TaskId) -> bool {
-    id.mac(0) == ROUTER || view.tasks().by_id_range(id.with_same_mac()).next().is_some()
-}
 
 /// The source of ids for the tasks of services.
 pub(super) struct TaskIds {

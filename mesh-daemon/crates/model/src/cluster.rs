@@ -17,6 +17,7 @@ use super::id::{ClusterId, NodeId};
 use super::meta::{Annotations, Meta};
 use super::network::Network;
 use super::node::Node;
+use super::notifications::{Notifications, Receiver};
 use super::payload::Payload;
 use super::task::LogDriver;
 
@@ -403,6 +404,9 @@ pub struct Cluster {
     /// The spec that the proxy had when the last site went, as the API shows it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former_proxy: Option<serde_json::Value>,
+    /// Set by `meshctl swarm update --notify`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub notifications: Option<Notifications>,
 }
 
 /// A restore, or a `--force-new-cluster`.
@@ -427,6 +431,13 @@ pub struct RecoveryProof {
 }
 
 impl Cluster {
+    /// None if the swarm posts nothing. A rehearsal must not pass for the swarm whose backup it has.
+    #[must_use]
+    pub fn receiver(&self) -> Option<Receiver> {
+        let notifications = self.notifications.as_ref().filter(|_| !self.is_rehearsal())?;
+        Some(Receiver::new(notifications.url.clone(), self.id))
+    }
+
     /// A new cluster with Swarm's default pools and ports.
     #[must_use]
     pub fn new(id: ClusterId) -> Self {
@@ -452,6 +463,7 @@ impl Cluster {
             fenced_for: None,
             https_keys: None,
             former_proxy: None,
+            notifications: None,
             firewall: Rules::new(),
             egress_firewall: Rules::new(),
         }

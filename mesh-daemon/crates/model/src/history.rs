@@ -60,4 +60,16 @@ pub struct Move {
     pub begun: Timestamp,
     /// Consecutive failed moves before it.
     pub failures: u32,
+    /// The node that it has taken a task from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from: Option<super::id::NodeId>,
+}
+
+/// A replica that may move without a label, because its node has just found no long-lived connection in it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Movable {
+    /// Its task.
+    pub task: TaskId,
+    /// When that finding is too old.
+    pub until: Timestamp,
 }

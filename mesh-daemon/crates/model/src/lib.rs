@@ -9,11 +9,11 @@
 //! - [`service`], [`task`], [`container`], [`resources`]: workloads; [`state`], [`reason`]: task states; [`ports`]: port list encoding
 //! - [`constraint`]: placement constraints; [`signal`]: signal names; `template`: templates in specs
 //! - [`history`]: what the orchestrator remembers; [`home`], [`volume`], [`volume_move`]: where slots keep their data; [`autoscale`]: counts that follow the load
-//! - [`standalone`]: containers from `docker run`
+//! - [`standalone`]: containers from `docker run`; [`one_off`]: those from `meshctl run`
 //! - [`https`]: sites, their proxy and their certificates
-//! - [`node`], [`network`], [`payload`] (secrets and configs), [`cluster`]
+//! - [`node`], [`network`], [`payload`] (secrets and configs), [`cluster`], [`notifications`]
 //! - [`pushed_image`]: images that the managers keep; [`deployment`], [`revision`]: present and past deployments of stacks
-//! - [`assignment`]: the state sent to nodes
+//! - [`assignment`]: the state sent to nodes; [`kept_log`]: the logs that they keep of removed tasks
 //!
 //! # Semantics of Swarm that are easy to miss
 //!
@@ -79,12 +79,15 @@ pub mod https;
 pub mod id;
 pub mod import;
 pub mod inspection;
+pub mod kept_log;
 pub mod listener;
 pub mod local_network;
 pub mod mac;
 pub mod meta;
 pub mod network;
 pub mod node;
+pub mod notifications;
+pub mod one_off;
 mod passwords;
 pub mod payload;
 pub mod permission;

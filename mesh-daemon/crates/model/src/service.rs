@@ -402,6 +402,9 @@ pub struct Service {
     /// The last move, if it is rebalanced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_move: Option<Move>,
+    /// Set while its replicas are all on one node, and this one is to leave.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub movable: Option<super::history::Movable>,
     /// The last addresses of removed tasks that had answered HTTP, oldest first. Proxies may still dial them, so a new
     /// leader must hold them back too.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -456,6 +459,7 @@ impl Service {
             allocation_error: String::new(),
             rollout: None,
             last_move: None,
+            movable: None,
             former_addresses: Vec::new(),
             last_step: None,
             imported: None,

@@ -14,6 +14,7 @@ use super::endpoint::{Endpoint, Port};
 use super::history::{Monitored, SlotHistory};
 use super::id::{NetworkId, NodeId, ServiceId, TaskId};
 use super::meta::{Annotations, Meta, Version};
+use super::one_off::OneOff;
 use super::payload::Payload;
 use super::reason::Reason;
 use super::resources::{GenericResource, Placement, ResourceRequirements};
@@ -214,6 +215,9 @@ pub struct Task {
     /// The earlier task whose anonymous volumes it inherits, if it gets the same node. Only a lone `stop-first` replica has one.
     #[serde(default, skip_serializing_if = "is_default")]
     pub predecessor: Option<Predecessor>,
+    /// Set if it is a container of `meshctl run`. It then has the name, the labels and a slot number of that service.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub one_off: Option<OneOff>,
 }
 
 /// The last task of a slot that has run with [anonymous volumes to pass on](ContainerStatus::has_inheritable_volumes).
@@ -282,7 +286,14 @@ impl Task {
             is_unverified: false,
             may_return: false,
             predecessor: None,
+            one_off: None,
         }
+    }
+
+    /// The service whose identity, rules and templates it has. Only a task with a `service_id` is one of its replicas.
+    #[must_use]
+    pub fn acts_as(&self) -> Option<ServiceId> {
+        self.service_id.or(self.one_off.map(|one_off| one_off.service))
     }
 
     /// The number of its link to the node's bridge network, if it is in that network.

@@ -56,7 +56,7 @@ impl TemplateContext {
         let platform = &description.platform;
         let platform = of(&[("Architecture", text(&platform.architecture)), ("OS", text(&platform.os))]);
         let slot = if task.slot == 0 { node.clone() } else { text(&task.slot.to_string()) };
-        let service = id(task.service_id.map(|service| service.to_string()));
+        let service = id(task.acts_as().map(|service| service.to_string()));
         let labels = Value::Map(Arc::new(labels.collect::<BTreeMap<_, _>>()));
         let all = [
             ("Service", of(&[("ID", service), ("Name", text(&task.service_name)), ("Labels", labels)])),

@@ -9,6 +9,7 @@ use mesh_diagnosis::cut_off::Change;
 use mesh_diagnosis::{Evidence, HOST_FIREWALL, Remedy, Witnesses};
 use mesh_model::id::NodeId;
 use mesh_model::inspection::Inspections;
+use mesh_model::kept_log::{KeptLog, LogScope};
 use mesh_model::node::{Node, NodeState};
 use mesh_model::task::Task;
 use mesh_store::Tables;
@@ -67,6 +68,13 @@ impl Nodes {
             }
         }
         types::Flows { flows: types::Flow::sum(all), ..flows }
+    }
+
+    /// The logs of removed tasks, each with its node. Those of a node that does not answer are left out.
+    pub async fn all_kept_logs(&self, view: &Tables, scope: &LogScope) -> Vec<(NodeId, KeptLog)> {
+        let ready = view.nodes().iter().filter(|node| node.status.state == NodeState::Ready).cloned().collect();
+        let answers = ask_each(ready, |node| self.kept_logs(node, scope.clone())).await.into_iter();
+        answers.flat_map(|(node, logs)| logs.into_iter().flatten().map(move |log| (node.id, log))).collect()
     }
 
     /// The traffic of services on each node that is ready and answers in time.

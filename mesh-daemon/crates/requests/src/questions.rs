@@ -1,6 +1,6 @@
 //! The questions that a node answers. Their names and their JSON are the wire format between versions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use mesh_model::floating::AddressProbe;
 use mesh_model::https::status::{ProxyQuestion, ProxyReport};
 use mesh_model::id::{NodeId, TaskId};
 use mesh_model::inspection::Inspections;
+use mesh_model::kept_log::{KeptLog, LogScope};
 use mesh_model::volume::FoundCopy;
 use serde::{Deserialize, Serialize};
 
@@ -81,6 +82,10 @@ questions! {
     Proxy: fn proxy_report(question: ProxyQuestion) -> ProxyReport, within Duration::from_secs(4);
     /// Why the node's proxy would refuse a snippet.
     Snippet: fn snippet_error(snippet: String) -> Option<String>, within Duration::from_secs(10);
+    /// The logs that the node keeps of removed tasks.
+    KeptLogs: fn kept_logs(scope: LogScope) -> Vec<KeptLog>, within Duration::from_secs(3);
+    /// The TCP connections that each of these tasks has accepted, by their cookies. A task with too many to list is left out.
+    Connections: fn connections(tasks: Vec<TaskId>) -> BTreeMap<TaskId, BTreeSet<u64>>, within Duration::from_secs(5);
     /// The host takes a step of an import. The copy of an image takes as long as it takes.
     ImportStep: fn import_step(step: types::HostStep) -> Result<types::HostAnswer, Refusal>, within Duration::MAX;
     /// The host calls its Docker Engine for an import.

@@ -54,8 +54,8 @@ pub(crate) async fn ask(nodes: &Nodes, node: NodeId, question: &Question) -> Opt
         Question::Doctor | Question::Usage | Question::Survey(_) | Question::Flows(_) | Question::Inspection => {
             return None;
         }
-        // Such a node has no proxy, and refuses these.
-        Question::Proxy(_) | Question::Snippet(_) => return None,
+        // Such a node refuses these.
+        Question::Proxy(_) | Question::Snippet(_) | Question::KeptLogs(_) | Question::Connections(_) => return None,
         Question::InspectionOf(_) => return Some(nodes.fetch(node, Question::Inspection).await),
         Question::Loads => (LOADS_PATH.to_owned(), None),
         Question::Volumes => (VOLUMES_PATH.to_owned(), None),

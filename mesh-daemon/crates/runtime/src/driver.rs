@@ -7,6 +7,7 @@ use std::time::Duration;
 use mesh_images::{BlobSource, Credentials, Described, Digest, Export, ImageDetails, ImageSummary, RegistryOptions};
 use mesh_model::container::ContainerSpec;
 use mesh_model::id::TaskId;
+use mesh_model::kept_log::{KeptLog, LogAuthor, LogScope};
 use tokio::sync::watch;
 
 use crate::{
@@ -129,6 +130,21 @@ pub trait Monitoring: Send + Sync {
 
     /// Streams a container's logs.
     fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> RuntimeFuture<'a, LogStream>;
+
+    /// Lets the log of a container outlast its removal, where the runtime owns it.
+    fn keep_log<'a>(&'a self, _: &'a ContainerId, _: LogAuthor) -> RuntimeFuture<'a, ()> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// The logs that are still kept.
+    fn kept_logs(&self, _: &LogScope) -> Vec<KeptLog> {
+        Vec::new()
+    }
+
+    /// Streams the kept log of a task. Any other task has an empty one.
+    fn read_kept_log(&self, _: TaskId, _: LogQuery) -> RuntimeFuture<'_, LogStream> {
+        Box::pin(std::future::ready(Ok(Box::pin(futures_util::stream::empty()) as LogStream)))
+    }
 
     /// Returns a container's current resource usage.
     fn stats<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Stats>;

@@ -80,6 +80,8 @@ pub enum Key {
     Manager,
     /// A service with sites.
     Site,
+    /// A container of `meshctl run`.
+    OneOff,
 }
 
 impl Key {
@@ -298,6 +300,7 @@ fn task_keys(task: &Task) -> Vec<Key> {
     let mut keys = used_by_spec(&task.spec);
     keys.extend(task.networks.iter().map(|network| Key::Network(network.network_id)));
     keys.extend(task.service_id.map(Key::Service));
+    keys.extend(task.one_off.map(|_| Key::OneOff));
     keys.extend(task.node_id.map(Key::Node));
     keys.extend((task.status.state == TaskState::New).then_some(Key::New));
     keys.extend((task.status.state == TaskState::Pending).then_some(Key::Pending));

@@ -325,11 +325,8 @@ impl api::LocalTasks for ApiBackend {
 }
 
 impl api::Peers for ApiBackend {
-    fn logs(&self, task: TaskId, options: LogOptions) -> ApiFuture<'_, BoxStream<'static, LogLine>> {
+    fn logs(&self, node: NodeId, task: TaskId, options: LogOptions) -> ApiFuture<'_, BoxStream<'static, LogLine>> {
         Box::pin(async move {
-            let view = self.context.stores.borrow().as_ref().map(Store::view);
-            let node = view.and_then(|view| view.tasks().get(task).and_then(|task| task.node_id));
-            let node = node.ok_or_else(|| Error::internal(format!("task {task} has no node yet")))?;
             let (nodes, request) = (self.nodes(), LogRequest { task, options });
             let lines = if nodes.own == Some(node) {
                 self.own_logs.read(&self.context.runtime, request).await

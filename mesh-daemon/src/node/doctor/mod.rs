@@ -289,7 +289,7 @@ impl Doctor {
         let advertised = self.remotes.settings().advertise.ip();
         let checks = self.remotes.manager_addrs().into_iter().filter(|reach| reach.node != own).map(|reach| {
             let ManagerAddr { node, address, .. } = reach;
-            async move {
+            let check = async move {
                 let link = match self.peers.dedicated(&address, Some(node)) {
                     Ok(link) => link,
                     Err(rpc_error) => return vec![Finding::broken("2377/tcp", format!("{address}: {}", rpc_error.text), "")],
@@ -329,7 +329,8 @@ impl Doctor {
                     findings.push(Finding::warning("certificate", found, fix));
                 }
                 findings
-            }
+            };
+            async move { Vec::from_iter(check.await.into_iter().map(|finding| finding.because_of(node))) }
         });
         futures_util::future::join_all(checks).await.concat()
     }
@@ -345,11 +346,11 @@ impl Doctor {
         let listed = self.snapshot.members();
         let members: Vec<_> = listed
             .iter()
-            .filter_map(|listed| members.get(&NodeKey(listed.id.to_u128())))
+            .filter_map(|listed| Some((listed.id, members.get(&NodeKey(listed.id.to_u128()))?)))
             .take(MAX_MEMBERS)
-            .map(|member| (member.address, member.liveness))
+            .map(|(node, member)| (node, member.address, member.liveness))
             .collect();
-        let checks = members.into_iter().map(|(address, liveness)| async move {
+        let checks = members.into_iter().map(|(node, address, liveness)| async move {
             let udp = match liveness {
                 Liveness::Alive => Finding::ok("7946/udp", address.to_string()),
                 Liveness::Suspect => Finding::warning("7946/udp", format!("{address} missed recent probes"), ""),
@@ -364,7 +365,7 @@ impl Doctor {
                     "check that its daemon is running and the port is open in both directions",
                 ),
             };
-            [udp, tcp(address).await]
+            [udp, tcp(address).await].map(|finding| finding.because_of(node))
         });
         futures_util::future::join_all(checks).await.concat()
     }

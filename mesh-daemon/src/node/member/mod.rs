@@ -5,6 +5,7 @@ pub(crate) mod expired_cert;
 mod gossip_port;
 pub(crate) mod host;
 pub(crate) mod invitation;
+mod leader_watch;
 pub(crate) mod local_role;
 pub(crate) mod storage_fault;
 
@@ -18,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::gossip_port::bind_gossip;
 use self::gossip_port::{gossip_port, ring};
+use self::leader_watch::LeaderWatch;
 use self::local_role::LocalRole;
 use super::address::listen_addr;
 use super::address::remotes::Remotes;
@@ -36,6 +38,7 @@ use crate::dns::SocketStore;
 use crate::model::assignment::Announcement;
 use crate::model::cluster::{DATA_PATH_PORT, SharedKey};
 use crate::model::firewall::RuleSets;
+use crate::model::notifications::Receiver;
 use crate::model::problem::Problem;
 use crate::model::service::Protocol;
 use crate::report::chain;
@@ -76,6 +79,8 @@ pub(crate) struct RunningMember {
     agent_events: mpsc::Receiver<AgentEvent>,
     /// The node description sent to the managers.
     announcement: watch::Sender<Announcement>,
+    /// Where this node reports the loss of its managers.
+    receiver: watch::Sender<Option<Receiver>>,
     stop: CancellationToken,
     tasks: JoinSet<Result<(), NodeError>>,
     streams: JoinSet<()>,
@@ -229,6 +234,8 @@ impl RunningMember {
             renewing.run(stopping).await;
             Ok(())
         });
+        let (receiver, watching) = LeaderWatch::start(own.node, &context, &remotes, gossip.members());
+        tasks.spawn(until(stop.clone(), watching));
         let stopping = stop.clone();
         tasks.spawn(async move { Ok(endpoint.run(stopping).await?) });
         let stopping = stop.clone();
@@ -246,6 +253,7 @@ impl RunningMember {
             agent_events,
             announcement,
             stop,
+            receiver,
             tasks,
             streams: JoinSet::new(),
             tick: tokio::time::interval(TICK_INTERVAL),
@@ -392,6 +400,7 @@ impl RunningMember {
                 self.announcement
                     .send_if_modified(|it| std::mem::replace(&mut it.recovery, own.recovery.clone()) != own.recovery);
                 self.role.set_record(&own);
+                self.receiver.send_replace(own.receiver);
             }
             AgentEvent::Keys(keys) => self.rotate(&keys),
             AgentEvent::Renew(roots, now) => self.trust(roots, now).await,

@@ -46,6 +46,26 @@ pub(crate) async fn inspect(runtime: &Runtime, only: Option<Vec<TaskId>>) -> Res
     tokio::task::spawn_blocking(move || look_into(containers, &counts)).await.map_err(|error| failed(&error))
 }
 
+/// The cookies of the connections that these tasks have accepted.
+pub(crate) async fn connections(
+    runtime: &Runtime,
+    tasks: Vec<TaskId>,
+) -> Result<BTreeMap<TaskId, BTreeSet<u64>>, RpcError> {
+    let failed =
+        |error: &dyn std::error::Error| RpcError::new(Code::Internal, format!("list connections: {}", chain(error)));
+    let containers = runtime.list().await.map_err(|error| failed(&error))?;
+    let of_one = move |container: Status| {
+        let task = container.task.filter(|task| tasks.contains(task))?;
+        let State::Running { pid, .. } = container.state else { return None };
+        counter(pid, "CurrEstab").filter(|count| *count <= MAX_CONNECTIONS)?;
+        let cookies = netns::enter(Path::new(&format!("/proc/{pid}/ns/net")), crate::datapath::connections::cookies);
+        Some((task, cookies.ok()?.ok()?))
+    };
+    tokio::task::spawn_blocking(move || containers.into_iter().filter_map(of_one).collect())
+        .await
+        .map_err(|error| failed(&error))
+}
+
 fn look_into(containers: Vec<Status>, oom_kills: &BTreeMap<String, u64>) -> Inspections {
     let inspect = |container: Status| {
         let State::Running { pid, .. } = container.state else { return None };

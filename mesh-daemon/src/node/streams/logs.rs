@@ -52,13 +52,13 @@ pub(crate) async fn written(runtime: &Runtime, wanted: LogRequest) -> Stream<Byt
 }
 
 async fn lines(runtime: &Runtime, wanted: LogRequest) -> Result<runtime::LogStream, RpcError> {
-    // A task that never had a container has written nothing.
-    let Some(container) = runtime.of_task(wanted.task).await.map_err(|error| rpc_error(&error))? else {
-        return Ok(futures_util::stream::empty().boxed());
-    };
     let LogOptions { stdout, stderr, follow, since, until, tail } = wanted.options;
     let query = LogQuery { follow, tail, since, until, stdout, stderr };
-    runtime.logs(&container, query).await.map_err(|error| rpc_error(&error))
+    let lines = match runtime.of_task(wanted.task).await.map_err(|error| rpc_error(&error))? {
+        Some(container) => runtime.logs(&container, query).await,
+        None => runtime.read_kept_log(wanted.task, query).await,
+    };
+    lines.map_err(|error| rpc_error(&error))
 }
 
 fn rpc_error(error: &runtime::RuntimeError) -> RpcError {

@@ -47,8 +47,8 @@ pub(super) fn container(
 ) -> Result<Container, SpecError> {
     let task = &assigned.task;
     let mut spec = task.spec.container.clone();
-    // Templates are not expanded for standalone containers.
-    if task.service_id.is_some() {
+    // Templates are not expanded for `docker run`.
+    if task.acts_as().is_some() {
         expand_spec(&mut spec, facts).map_err(SpecError::Template)?;
     }
     spec.env.extend(generic_resource_env(&task.generic_resources));

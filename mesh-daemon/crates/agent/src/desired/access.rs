@@ -73,7 +73,7 @@ fn owner_of<'a>(
     backend: Option<&Backend>,
     local: Option<&'a Task>,
 ) -> Option<(String, &'a Labels)> {
-    let service = backend.map(|it| it.service).or(local.map(|it| it.service_id))?;
+    let service = backend.map(|it| it.service).or(local.map(Task::acts_as))?;
     if let Some(service) = service.and_then(|id| assignments.services.get(&id)) {
         return Some((service.name.clone(), &service.labels));
     }

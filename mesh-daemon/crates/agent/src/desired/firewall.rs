@@ -29,7 +29,7 @@ pub(super) fn of_services(assignments: &Assignments, links: &BTreeMap<TaskId, Ta
     let is_rehearsal = assignments.settings().is_rehearsal;
     let mut by_labels: BTreeMap<_, Vec<String>> = BTreeMap::new();
     for (task, linked) in links.iter().filter_map(|(id, linked)| Some((&assignments.tasks.get(id)?.task, linked))) {
-        let service = task.service_id.and_then(|id| assignments.services.get(&id));
+        let service = task.acts_as().and_then(|id| assignments.services.get(&id));
         let labels = service.map_or(&task.service_labels, |service| &service.labels);
         let lists = EGRESS_LABELS.map(|label| labels.get(label));
         if lists != [None; 2] || is_rehearsal {

@@ -34,7 +34,7 @@ pub(crate) struct Slicer {
 impl Slice {
     fn group_of(&self, task: TaskId) -> Option<GroupId> {
         let service = (self.assignments.backends.get(&task).map(|backend| backend.service))
-            .or_else(|| self.assignments.tasks.get(&task).map(|assigned| assigned.task.service_id))
+            .or_else(|| self.assignments.tasks.get(&task).map(|assigned| assigned.task.acts_as()))
             .or_else(|| self.links.contains_key(&task).then_some(None))?;
         Some(service.map_or(task.to_u128(), ServiceId::to_u128))
     }

@@ -32,7 +32,7 @@ impl SourceHostnames {
 
     /// Expands those sources of a task's mounts that keep a former name. One that fails stays, and fails again with the whole spec.
     pub(crate) fn keep(&self, mounts: &mut [Mount], task: &Task, node: &NodeDescription) {
-        for mount in mounts.iter_mut().filter(|mount| task.service_id.is_some() && mount.has_hostname_in_source()) {
+        for mount in mounts.iter_mut().filter(|mount| task.acts_as().is_some() && mount.has_hostname_in_source()) {
             let hostname = self.first_name(&mount.source, &node.hostname);
             if hostname != node.hostname {
                 let facts = TemplateContext::new(task, &NodeDescription { hostname, ..node.clone() });

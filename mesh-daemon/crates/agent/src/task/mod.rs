@@ -29,7 +29,8 @@ use mesh_base::report::chain;
 use mesh_dns::SocketStore;
 use mesh_model::assignment::{Announcement, AssignedTask};
 use mesh_model::clock::Clock;
-use mesh_model::id::{ServiceId, TaskId};
+use mesh_model::id::TaskId;
+use mesh_model::kept_log::LogAuthor;
 use mesh_model::permission::Permissions;
 use mesh_model::places::Places;
 use mesh_model::reason::Reason;
@@ -187,8 +188,8 @@ impl TaskRunner {
         if let Some((container, _)) = &found {
             self.container = Some(container.clone());
         }
-        let service = self.assigned().ok().and_then(|assigned| assigned.task.service_id);
-        if service.is_none() {
+        let author = self.assigned().ok().and_then(|assigned| LogAuthor::of(&assigned.task));
+        if author.is_none() {
             Box::pin(standalone::run(&mut self, found.map(|(_, state)| state))).await;
             return self.clean(None).await;
         }
@@ -212,7 +213,7 @@ impl TaskRunner {
         }
         self.until_gone().await;
         self.shared.runners.send_if_modified(|runners| runners.ended.remove(&self.id));
-        self.clean(service).await;
+        self.clean(author).await;
     }
 
     async fn until_end(&mut self, found: Option<State>) -> Result<TaskOutcome, TaskOutcome> {
@@ -542,11 +543,16 @@ impl TaskRunner {
         }
     }
 
-    /// Removes the container and the namespace, retrying until the container is gone.
-    async fn clean(&mut self, service: Option<ServiceId>) {
+    /// Removes the container and the namespace, retrying until the container is gone. The log of a service's task stays.
+    async fn clean(&mut self, author: Option<LogAuthor>) {
         self.until_followed().await;
         self.detach_networks().await;
-        let runtime = Arc::clone(&self.shared.runtime);
+        let (runtime, service) = (Arc::clone(&self.shared.runtime), author.as_ref().map(|author| author.service_id));
+        if let Some((container, author)) = self.container.as_ref().zip(author)
+            && let Err(error) = runtime.keep_log(container, author).await
+        {
+            tracing::debug!(task = %self.id, error = chain(&error), "failed to keep the log of the container");
+        }
         let remove = || match &self.container {
             Some(container) => runtime.remove(container),
             None => runtime.cancel_prepare(self.id),

@@ -171,6 +171,9 @@ impl ContainerRunner<'_> {
             if self.task.run > 0 || self.assigned.task.status.state == TaskState::Running {
                 return Err(failed("container was removed while the daemon was stopped".to_owned()));
             }
+            if self.assigned.task.one_off.is_some() {
+                self.task.check_rehearsal(&self.assigned.task).await?;
+            }
             self.task.report(TaskState::Preparing, "preparing");
             let mut permit = self.task.acquire_permit(&self.assigned).await?;
             permit.during(self.task.prepare(&self.assigned)).await?;

@@ -111,8 +111,8 @@ fn run(before: &Service, after: &Service) -> Option<String> {
 /// Whether the leader only recorded an empty endpoint, the start of a job, or what it must remember. SwarmKit writes
 /// none of these.
 fn is_bookkeeping(before: &Service, after: &Service) -> bool {
-    let remembers = (before.rollout, before.last_move, &before.former_addresses)
-        != (after.rollout, after.last_move, &after.former_addresses);
+    let remembers = (before.rollout, before.last_move, before.movable, &before.former_addresses)
+        != (after.rollout, after.last_move, after.movable, &after.former_addresses);
     let is_noted = remembers && (&before.update_status, &before.endpoint) == (&after.update_status, &after.endpoint);
     let is_empty = after.endpoint.as_ref().is_some_and(|it| it.ports.is_empty() && it.vips.is_empty());
     (before.spec_version, before.previous_spec_version) == (after.spec_version, after.previous_spec_version)

@@ -86,6 +86,13 @@ pub(crate) fn proxy_target(api: &ApiContext, path: &str) -> Option<ProxyTarget> 
     Some(if api.node.local().node_id == Some(node) { ProxyTarget::Here(path) } else { ProxyTarget::There(node, path) })
 }
 
+/// The name of the task whose container a path names, if this node is a manager.
+pub(crate) fn task_name(api: &ApiContext, path: &str) -> Option<String> {
+    let (name, _) = of_container(path)?;
+    let view = api.node.stores().borrow().as_ref().map(Store::view)?;
+    Some(find(&view, name)?.name())
+}
+
 /// Finds the task of a container name or id.
 fn find(view: &View, name: &str) -> Option<Arc<Task>> {
     let tasks = view.tasks();
@@ -130,7 +137,10 @@ pub(crate) async fn forward(
     }
     let makes_exec = request.method() == Method::POST && path.starts_with("/containers/") && path.ends_with("/exec");
     let connection = api.peers.reach(node).await?;
-    let failed = |error| Error::unavailable(format!("node {node} is unreachable: {error}"));
+    let failed = |_| {
+        let known = api.store().ok().and_then(|store| Some(store.view().nodes().get(node)?.name_or_id()));
+        Error::unavailable(format!("the connection to node {} was lost", known.unwrap_or_else(|| node.to_string())))
+    };
     let answer = proxy::forward(api, connection, request, failed).await?;
     if !makes_exec || answer.status() != StatusCode::CREATED {
         return Ok(answer);

@@ -1,6 +1,7 @@
-//! `/services/{id}/logs` and `/tasks/{id}/logs`: task logs, collected from the nodes that run the tasks.
+//! The logs of a stack, a service or a task, collected from the nodes that have run the tasks.
 
 mod merge;
+mod sources;
 mod task_log;
 
 use std::collections::BTreeSet;
@@ -11,15 +12,18 @@ use axum::extract::{Extension, Path, State};
 use axum::response::Response;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use mesh_control::find;
-use mesh_model::id::{ServiceId, TaskId};
-use mesh_model::service::Service;
+use mesh_model::id::TaskId;
+use mesh_model::kept_log::{LogAuthor, LogScope};
+use mesh_model::meta::Annotations;
+use mesh_model::service::{STACK_LABEL, Service};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
-use mesh_store::{AnyObject, Event, Key, View, Watch, WatchEvent};
+use mesh_store::{AnyObject, Event, Key, Tables, View, Watch, WatchEvent};
 
 use self::merge::{Merge, Source};
+use self::sources::TaskLog;
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::http::stdcopy as framing;
@@ -31,6 +35,10 @@ type Api = State<Arc<ApiContext>>;
 
 /// Maximum number of tasks that one request reads at a time; each needs a stream.
 const MAX_TASKS: usize = 1000;
+/// The parameter by which meshctl also asks for the logs of removed tasks. The docker CLI would fail to look those up.
+const KEPT: &str = "mesh-kept";
+/// The end of a kept log is the time of its file, which is coarser than that of its last line.
+const FILE_TIME_ERROR: SignedDuration = SignedDuration::from_secs(1);
 
 pub(super) async fn of_service(
     State(api): Api,
@@ -40,27 +48,27 @@ pub(super) async fn of_service(
 ) -> Result<Response, Error> {
     let request = LogRequest::of(&params, api.node.now())?;
     let view = api.view().await?;
-    let service = find::<Service>(&view, &name)?;
-    let (view, watch) = api.store()?.watch();
-    let mut tasks: Vec<_> = view.tasks().by_key(Key::Service(service.id)).cloned().collect();
-    tasks.retain(|task| may_have_logs(task));
-    if tasks.len() > MAX_TASKS {
-        tasks.sort_by_key(|task| std::cmp::Reverse(task.meta.created_at));
-        tasks.truncate(MAX_TASKS);
-    }
-    let mut streams = Merge::default();
-    tasks.iter().for_each(|task| streams.add(request.lines(&api, task)));
-    let lines = if request.options.follow {
-        let known = tasks.iter().map(|task| task.id).collect();
-        // `tail` does not apply to tasks that start later.
-        let request = LogRequest { options: LogOptions { tail: None, ..request.options.clone() }, ..request };
-        let following =
-            ServiceLogFollower { api, request, service: service.id, known, streams, watch, is_removed: false };
-        stream::unfold(following, ServiceLogFollower::next).boxed()
-    } else {
-        stream::unfold(streams, async |mut streams| streams.next().await.map(|line| (line, streams))).boxed()
+    let (lines, tty) = match find::<Service>(&view, &name) {
+        Ok(service) => (request.of_scope(api, LogScope::Service(service.id)).await?, service.spec.task.container.tty),
+        Err(mesh_control::Error::NotFound { .. }) if request.has_kept => {
+            (request.of_scope(api, LogScope::RemovedService(name.clone())).await?, false)
+        }
+        Err(error) => return Err(error.into()),
     };
-    Ok(request.answer(lines, version, service.spec.task.container.tty))
+    Ok(request.answer(lines.ok_or_else(|| Error::not_found("service", name))?, version, tty))
+}
+
+/// `/mesh/stacks/NAME/logs`. Its lines have frames, also those of a service with a terminal.
+pub(super) async fn of_stack(
+    State(api): Api,
+    Path(name): Path<String>,
+    Extension(version): Extension<Version>,
+    params: Params,
+) -> Result<Response, Error> {
+    let request = LogRequest { has_kept: true, ..LogRequest::of(&params, api.node.now())? };
+    api.view().await?;
+    let lines = request.of_scope(api, LogScope::Stack(name.clone())).await?;
+    Ok(request.answer(lines.ok_or_else(|| Error::not_found("stack", name))?, version, false))
 }
 
 pub(super) async fn of_task(
@@ -72,13 +80,22 @@ pub(super) async fn of_task(
     let request = LogRequest::of(&params, api.node.now())?;
     let view = api.view().await?;
     let task = find::<Task>(&view, &name)?;
-    let lines = request.lines(&api, &task).filter_map(std::future::ready).boxed();
+    let lines = request.lines(&api, &TaskLog::of_task(&task)).filter_map(std::future::ready).boxed();
     Ok(request.answer(lines, version, task.spec.container.tty))
 }
 
-/// Whether the task has progressed far enough to have a container.
-fn may_have_logs(task: &Task) -> bool {
-    task.node_id.is_some() && task.status.state >= TaskState::Starting
+fn services<'a>(view: &'a Tables, scope: &'a LogScope) -> impl Iterator<Item = &'a Arc<Service>> {
+    view.services().iter().filter(|service| {
+        let Annotations { name, labels, .. } = &service.spec.annotations;
+        scope.includes(service.id, name, labels.get(STACK_LABEL).map_or("", String::as_str))
+    })
+}
+
+/// The tasks that have come far enough to have a container.
+fn stored_logs(view: &Tables, scope: &LogScope) -> Vec<TaskLog> {
+    let tasks = services(view, scope).flat_map(|service| view.tasks().by_key(Key::Service(service.id)));
+    let started = tasks.filter(|task| task.node_id.is_some() && task.status.state >= TaskState::Starting);
+    started.map(|task| TaskLog::of_task(task)).collect()
 }
 
 /// Which logs to return, and how to prefix each line.
@@ -87,19 +104,68 @@ struct LogRequest {
     options: LogOptions,
     details: bool,
     timestamps: bool,
+    /// Whether the client takes the logs of tasks that the store has forgotten.
+    has_kept: bool,
 }
 
 impl LogRequest {
     fn of(params: &Params, now: Timestamp) -> Result<Self, Error> {
         let (details, timestamps) = (params.flag("details"), params.flag("timestamps"));
-        Ok(Self { options: options(params, now)?, details, timestamps })
+        Ok(Self { options: options(params, now)?, details, timestamps, has_kept: params.flag(KEPT) })
+    }
+
+    /// The lines of all tasks in order of time. None if the scope has neither a service nor a kept log.
+    async fn of_scope(&self, api: Arc<ApiContext>, scope: LogScope) -> Result<Option<Lines>, Error> {
+        let (view, watch) = api.store()?.watch();
+        let (mut logs, exists) = (stored_logs(&view, &scope), services(&view, &scope).next().is_some());
+        let mut known = BTreeSet::from_iter(logs.iter().map(|log| log.task));
+        // `tail` counts for each task, and would bring the ends of hundreds.
+        if self.has_kept && (self.options.tail.is_none() || !exists) {
+            let kept = api.nodes().all_kept_logs(&view, &scope).await;
+            if kept.is_empty() && !exists {
+                return Ok(None);
+            }
+            let LogOptions { since, until, .. } = self.options;
+            let kept = kept.into_iter().filter(|(_, log)| {
+                since.is_none_or(|since| since.duration_since(log.ended_at) < FILE_TIME_ERROR)
+                    && until.is_none_or(|until| log.begun_at <= until)
+            });
+            logs.extend(
+                kept.filter(|(_, log)| known.insert(log.author.task)).map(|(node, log)| TaskLog::of_kept(node, log)),
+            );
+        }
+        let mut streams = Merge::default();
+        // The last lanes have the newest tasks.
+        for lane in sources::lanes(logs).into_iter().rev().take(MAX_TASKS) {
+            let (request, api) = (self.clone(), Arc::clone(&api));
+            streams.add(stream::iter(lane).flat_map(move |log| request.lines(&api, &log)).boxed());
+        }
+        if !self.options.follow {
+            return Ok(Some(stream::unfold(streams, async |mut all| all.next().await.map(|line| (line, all))).boxed()));
+        }
+        // `tail` does not apply to tasks that start later.
+        let request = Self { options: LogOptions { tail: None, ..self.options.clone() }, ..self.clone() };
+        let follower = Follower { api, request, scope, known, streams, watch, is_removed: !exists };
+        Ok(Some(stream::unfold(follower, Follower::next).boxed()))
     }
 
     /// The output of a task, each line with its prefix.
-    fn lines(&self, api: &Arc<ApiContext>, task: &Task) -> Source {
-        let (context, timestamps) = (if self.details { context(task) } else { String::new() }, self.timestamps);
+    fn lines(&self, api: &Arc<ApiContext>, log: &TaskLog) -> Source {
+        let (context, timestamps) = (if self.details { self.context(log) } else { String::new() }, self.timestamps);
         let prefixed = move |item: Option<LogLine>| item.map(|line| with_prefix(line, &context, timestamps));
-        task_log::read(api, task, &self.options).map(prefixed).boxed()
+        task_log::read(api, log, &self.options).map(prefixed).boxed()
+    }
+
+    /// The log details by which the CLI attributes a line to its task and node.
+    fn context(&self, log: &TaskLog) -> String {
+        let id = |id: Option<String>| id.unwrap_or_default();
+        let slot = if self.has_kept { format!(",mesh.slot={}", log.slot) } else { String::new() };
+        format!(
+            "com.docker.swarm.node.id={},com.docker.swarm.service.id={},com.docker.swarm.task.id={}{slot} ",
+            id(log.node.map(|id| id.to_string())),
+            id(log.service.map(|id| id.to_string())),
+            log.task
+        )
     }
 
     fn answer(&self, lines: Lines, version: Version, raw: bool) -> Response {
@@ -108,18 +174,18 @@ impl LogRequest {
     }
 }
 
-/// Follows the logs of a service's current and future tasks.
-struct ServiceLogFollower {
+/// Follows the logs of the current and future tasks of a scope, until its services are removed.
+struct Follower {
     api: Arc<ApiContext>,
     request: LogRequest,
-    service: ServiceId,
+    scope: LogScope,
     known: BTreeSet<TaskId>,
     streams: Merge,
     watch: Watch,
     is_removed: bool,
 }
 
-impl ServiceLogFollower {
+impl Follower {
     async fn next(mut self) -> Option<(LogLine, Self)> {
         while !(self.is_removed && self.streams.sources() == 0) {
             let watch_event = tokio::select! {
@@ -142,17 +208,17 @@ impl ServiceLogFollower {
 
     fn concerns(&self, event: &Event) -> bool {
         match event.object() {
-            AnyObject::Task(task) => task.service_id == Some(self.service),
-            AnyObject::Service(service) => service.id == self.service,
+            AnyObject::Task(task) => LogAuthor::of(task).is_some_and(|author| author.is_in(&self.scope)),
+            AnyObject::Service(_) => true,
             _ => false,
         }
     }
 
     fn refresh(&mut self, view: &View) {
-        self.is_removed = view.services().get(self.service).is_none();
-        for task in view.tasks().by_key(Key::Service(self.service)).filter(|task| may_have_logs(task)) {
-            if self.streams.sources() < MAX_TASKS && self.known.insert(task.id) {
-                self.streams.add(self.request.lines(&self.api, task));
+        self.is_removed = services(view, &self.scope).next().is_none();
+        for log in stored_logs(view, &self.scope) {
+            if self.streams.sources() < MAX_TASKS && self.known.insert(log.task) {
+                self.streams.add(self.request.lines(&self.api, &log));
             }
         }
     }
@@ -181,17 +247,6 @@ pub(super) fn options(params: &Params, now: Timestamp) -> Result<LogOptions, Err
 }
 
 type Lines = BoxStream<'static, LogLine>;
-
-/// The log details by which the CLI attributes a line to its task and node.
-fn context(task: &Task) -> String {
-    let id = |id: Option<String>| id.unwrap_or_default();
-    format!(
-        "com.docker.swarm.node.id={},com.docker.swarm.service.id={},com.docker.swarm.task.id={} ",
-        id(task.node_id.map(|id| id.to_string())),
-        id(task.service_id.map(|id| id.to_string())),
-        task.id
-    )
-}
 
 /// Prefixes a line with its timestamp and details.
 fn with_prefix(line: LogLine, context: &str, timestamps: bool) -> LogLine {

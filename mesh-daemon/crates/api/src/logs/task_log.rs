@@ -7,12 +7,13 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use jiff::SignedDuration;
-use mesh_model::id::TaskId;
+use mesh_model::id::{NodeId, TaskId};
 use mesh_model::state::TaskState;
-use mesh_model::task::Task;
 use mesh_requests::logs::Output;
 
 use super::merge::Source;
+use super::sources::TaskLog;
+use crate::http::error::Error;
 use crate::{ApiContext, LogLine, LogOptions};
 
 /// Delay before reopening a broken log stream.
@@ -24,17 +25,26 @@ const MAX_LINE_BYTES: usize = 1 << 20;
 
 /// First what the task has written, then what it writes if the options follow it. That resumes after the last line when its
 /// node is reachable again.
-pub(super) fn read(api: &Arc<ApiContext>, task: &Task, options: &LogOptions) -> Source {
-    let options = LogOptions { follow: options.follow && !task.status.state.is_terminal(), ..options.clone() };
+pub(super) fn read(api: &Arc<ApiContext>, log: &TaskLog, options: &LogOptions) -> Source {
+    let options = LogOptions { follow: options.follow && log.ended_at.is_none(), ..options.clone() };
     let (output, begun) = Default::default();
-    let reader =
-        Reader { api: Arc::clone(api), task: task.id, options, step: Step::Past, output, begun, is_unreachable: false };
+    let reader = Reader {
+        api: Arc::clone(api),
+        task: log.task,
+        node: log.node,
+        options,
+        step: Step::Past,
+        output,
+        begun,
+        is_unreachable: false,
+    };
     stream::unfold(reader, async |mut reader| reader.next().await.map(|item| (item, reader))).boxed()
 }
 
 struct Reader {
     api: Arc<ApiContext>,
     task: TaskId,
+    node: Option<NodeId>,
     options: LogOptions,
     step: Step,
     output: Option<BoxStream<'static, LogLine>>,
@@ -88,7 +98,11 @@ impl Reader {
 
     /// Reports a new error as a log line of this task, so that the logs of other nodes keep flowing.
     async fn open(&mut self, options: LogOptions) -> Option<LogLine> {
-        let opened = self.api.peers.logs(self.task, options).await;
+        let stored = || self.api.store().ok()?.view().tasks().get(self.task)?.node_id;
+        let opened = match self.node.or_else(stored) {
+            Some(node) => self.api.peers.logs(node, self.task, options).await,
+            None => Err(Error::internal(format!("task {} has no node yet", self.task))),
+        };
         let was_unreachable = std::mem::replace(&mut self.is_unreachable, opened.is_err());
         let error = opened.map(|output| self.output = Some(output)).err().filter(|_| !was_unreachable)?;
         Some(LogLine { at: self.api.node.now(), output: Output::Stderr, bytes: format!("{error}\n").into() })

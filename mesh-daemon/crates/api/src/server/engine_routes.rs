@@ -72,6 +72,7 @@ pub(crate) async fn is_swarm_request(api: &ApiContext, request: Request<Body>) -
             (Some(wanted), request) => Ok((is_in_swarm(api, &wanted).await, request)),
             (None, request) => Ok((false, request)),
         },
+        (&Method::POST, _, "forward") => Ok((true, request)),
         (&Method::POST, _, "update") => {
             let (wanted, request) = peek::<types::ContainerUpdateRequest>(request).await?;
             let has_policy = wanted.is_some_and(|wanted| !wanted.restart_policy.name.is_empty());

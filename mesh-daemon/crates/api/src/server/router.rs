@@ -19,8 +19,8 @@ use crate::local::remote_containers::{self, ProxyTarget};
 use crate::local::{containers, engine, images, volumes};
 use crate::status::{auth, doctor, events, explain, flows, metrics, system, usage};
 use crate::swarm::{
-    backup, deployments, firewall, floating, membership, networks, node_volumes, nodes, pushed_images, revisions,
-    secrets_configs, services, sites, tasks, volume_moves,
+    backup, deployments, firewall, floating, membership, networks, node_volumes, nodes, notifications, pushed_images,
+    revisions, runs, secrets_configs, services, sites, tasks, volume_moves,
 };
 use crate::{Api, ApiContext, LocalNodeState, audit, import, logs};
 
@@ -29,6 +29,7 @@ pub(crate) fn routes(shared: Arc<ApiContext>) -> Router {
     Router::new()
         .merge(swarm_routes())
         .merge(deployment_routes())
+        .merge(operation_routes())
         .merge(diagnosis_routes())
         .merge(node_routes())
         .fallback(async || Error::NoPage)
@@ -123,6 +124,16 @@ fn deployment_routes() -> Router<Arc<ApiContext>> {
         .route("/mesh/versions/config", post(secrets_configs::config_version))
 }
 
+fn operation_routes() -> Router<Arc<ApiContext>> {
+    Router::new()
+        .route("/mesh/services/{id}/restart", post(services::restart))
+        .route("/mesh/services/{id}/run", post(runs::create))
+        .route("/mesh/runs/{id}", post(runs::renew).delete(runs::remove))
+        .route("/mesh/stacks/{name}/logs", get(logs::of_stack))
+        .route("/mesh/nodes/{id}/shutdown", get(nodes::shutdown))
+        .route("/mesh/notifications", post(notifications::set))
+}
+
 fn diagnosis_routes() -> Router<Arc<ApiContext>> {
     Router::new()
         .route("/doctor", get(doctor::findings))
@@ -159,6 +170,7 @@ fn node_routes() -> Router<Arc<ApiContext>> {
         .route("/containers/{id}/wait", post(containers::wait))
         .route("/containers/{id}/attach", post(containers::attach))
         .route("/containers/{id}/resize", post(containers::resize))
+        .route("/containers/{id}/forward", post(containers::forward))
         .route("/containers/{id}/top", get(containers::top))
         .route("/containers/{id}/stats", get(containers::stats))
         .route("/containers/{id}/exec", post(containers::create_exec))

@@ -88,6 +88,16 @@ pub(crate) async fn drain(State(api): Api, params: Params) -> Result<axum::Json<
     Ok(axum::Json(types::Drained { left, addresses, volumes, ..types::Drained::default() }))
 }
 
+/// What would stop if a node's host were switched off.
+pub(crate) async fn shutdown(State(api): Api, Path(name): Path<String>) -> Result<axum::Json<types::Shutdown>, Error> {
+    let view = api.view().await?;
+    if crate::http::stale::is_stale() {
+        return Err(Error::no_leader());
+    }
+    let node = find::<Node>(&view, &name)?;
+    Ok(axum::Json(mesh_diagnosis::shutdown::judge(&view, &node, |manager| api.node.has_vote(manager.id))))
+}
+
 /// Cancels a drain.
 pub(crate) async fn undrain(State(api): Api) -> Result<StatusCode, Error> {
     api.membership.drain(None).await?;

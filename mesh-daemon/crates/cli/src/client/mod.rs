@@ -15,7 +15,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::{Body as _, Bytes, Frame, Incoming};
 use hyper::upgrade::Upgraded;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -45,6 +45,39 @@ impl fmt::Display for ApiError {
 }
 
 impl std::error::Error for ApiError {}
+
+/// A connection has ended within a request. The words of hyper would tell a user no more, but a failure of the request's own body does.
+#[derive(Debug)]
+struct ConnectionLost(hyper::Error);
+
+impl fmt::Display for ConnectionLost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match std::error::Error::source(&self.0).filter(|_| self.0.is_user()) {
+            Some(cause) => write!(f, "read what is to be sent: {cause}"),
+            None => f.write_str("the connection to meshd was lost before its answer was complete"),
+        }
+    }
+}
+
+impl std::error::Error for ConnectionLost {}
+
+/// The body of a response, for a blocking reader.
+struct Download<'a> {
+    runtime: &'a tokio::runtime::Runtime,
+    body: Incoming,
+    rest: Bytes,
+}
+
+impl Read for Download<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        while self.rest.is_empty() {
+            let Some(frame) = self.runtime.block_on(self.body.frame()) else { return Ok(0) };
+            self.rest =
+                frame.map_err(|error| std::io::Error::other(ConnectionLost(error)))?.into_data().unwrap_or_default();
+        }
+        (&self.rest.split_to(self.rest.len().min(buffer.len()))[..]).read(buffer)
+    }
+}
 
 /// A request body.
 type Content = UnsyncBoxBody<Bytes, std::io::Error>;
@@ -173,7 +206,7 @@ impl Client {
         let mut body = response.into_body();
         // `take` runs outside `block_on`, so it may send requests of its own.
         while let Some(frame) = self.runtime.block_on(body.frame()) {
-            if let Ok(chunk) = frame.context("read the stream")?.into_data() {
+            if let Ok(chunk) = frame.map_err(ConnectionLost)?.into_data() {
                 take(&chunk)?;
             }
         }
@@ -182,26 +215,46 @@ impl Client {
 
     /// Posts the content of a reader and returns the response body.
     pub(super) fn upload(&self, path: &str, from: impl Read + Send + 'static) -> Result<Bytes> {
+        self.upload_by(Method::POST, path, from)
+    }
+
+    /// As [`Client::upload`], with any method.
+    pub(super) fn upload_by(&self, method: Method, path: &str, from: impl Read + Send + 'static) -> Result<Bytes> {
         self.runtime.block_on(async {
-            let response = self.send(Method::POST, path, streamed_body(from), &[]).await?;
-            Ok(response.into_body().collect().await.context("read the response")?.to_bytes())
+            let response = self.send(method, path, streamed_body(from), &[]).await?;
+            Ok(response.into_body().collect().await.map_err(ConnectionLost)?.to_bytes())
         })
     }
 
-    /// Hijacks the connection (HTTP upgrade) and passes the raw stream to `session`.
-    pub(super) fn hijack<T>(
-        &self,
-        path: &str,
-        body: &impl Serialize,
-        session: impl AsyncFnOnce(TokioIo<Upgraded>) -> Result<T>,
-    ) -> Result<T> {
+    /// Sends a request without a body. Returns the headers of the response, and a reader of its body.
+    pub(super) fn download(&self, method: Method, path: &str) -> Result<(HeaderMap, impl Read + use<'_>)> {
+        let (head, body) = self.runtime.block_on(self.send(method, path, Content::default(), &[]))?.into_parts();
+        Ok((head.headers, Download { runtime: &self.runtime, body, rest: Bytes::new() }))
+    }
+
+    /// Runs requests that overlap. Inside it only the asynchronous methods may be called.
+    pub(super) fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
+        self.runtime.block_on(work)
+    }
+
+    /// Posts JSON, and hijacks the connection (HTTP upgrade).
+    pub(super) async fn hijack(&self, path: &str, body: &impl Serialize) -> Result<TokioIo<Upgraded>> {
         let body = serde_json::to_vec(body).context("encode the request")?;
         let headers = [("Connection", "Upgrade".to_owned()), ("Upgrade", "tcp".to_owned())];
-        self.runtime.block_on(async {
-            let response = self.send(Method::POST, path, full_body(body.into()), &headers).await?;
-            let stream = hyper::upgrade::on(response).await.context("upgrade the connection")?;
-            session(TokioIo::new(stream)).await
-        })
+        let response = self.send(Method::POST, path, full_body(body.into()), &headers).await?;
+        Ok(TokioIo::new(hyper::upgrade::on(response).await.map_err(ConnectionLost)?))
+    }
+
+    /// Sends a request without a body, and returns the response body.
+    pub(super) async fn request(&self, method: Method, path: &str) -> Result<Bytes> {
+        let response = self.send(method, path, Content::default(), &[]).await?;
+        Ok(response.into_body().collect().await.map_err(ConnectionLost)?.to_bytes())
+    }
+
+    /// As [`Client::request`], and decodes the JSON response.
+    pub(super) async fn request_json<T: DeserializeOwned>(&self, method: Method, path: &str) -> Result<T> {
+        serde_json::from_slice(&self.request(method, path).await?)
+            .with_context(|| format!("decode the response to {path}"))
     }
 
     /// Installs a SIGINT handler: ctrl-C then ends [`Client::sleep_or_interrupt`] instead of the process.
@@ -215,16 +268,11 @@ impl Client {
         self.runtime.block_on(async { tokio::time::timeout(time, interrupts.recv()).await.is_ok() })
     }
 
-    /// As [`Client::post_raw`], for use inside [`Client::hijack`].
-    pub(super) async fn post_async(&self, path: &str) -> Result<()> {
-        self.send(Method::POST, path, full_body(Bytes::new()), &[]).await.map(drop)
-    }
-
     fn exchange(&self, method: Method, path: &str, body: Bytes, headers: &[(&str, String)]) -> Result<Bytes> {
         let once = || {
             let answer = async {
                 let response = self.send(method.clone(), path, full_body(body.clone()), headers).await?;
-                Ok(response.into_body().collect().await.context("read the response")?.to_bytes())
+                Ok(response.into_body().collect().await.map_err(ConnectionLost)?.to_bytes())
             };
             let answer = self.runtime.block_on(async { tokio::time::timeout(self.timeout, answer).await });
             answer.with_context(|| format!("meshd at {} does not answer", self.host))?
@@ -235,7 +283,7 @@ impl Client {
     /// Sends a harmless request once more if the SSH session has broken under it.
     pub(super) fn repeating<T>(&self, request: impl Fn() -> Result<T>) -> Result<T> {
         match (request(), &self.address) {
-            (Err(error), Address::Ssh(_)) if error.is::<hyper::Error>() => request(),
+            (Err(error), Address::Ssh(_)) if error.is::<ConnectionLost>() => request(),
             (answer, _) => answer,
         }
     }
@@ -288,7 +336,7 @@ impl Client {
         if older.is_some_and(|it| self.older.set(it.to_owned()).is_ok()) && !has_body {
             return Box::pin(self.send(method, path, Content::default(), headers)).await;
         }
-        let body = response.into_body().collect().await.context("read the error response")?.to_bytes();
+        let body = response.into_body().collect().await.map_err(ConnectionLost)?.to_bytes();
         let mut message = match serde_json::from_slice::<ErrorBody>(&body) {
             Ok(error) => error.message,
             Err(_) => String::from_utf8_lossy(&body).trim().to_owned(),
@@ -308,13 +356,12 @@ async fn exchange_over(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: Request<Content>,
 ) -> Result<Response<Incoming>> {
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-        .await
-        .context("open an HTTP connection to meshd")?;
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(ConnectionLost)?;
     // The connection lives as long as the response's body, on the client's own runtime.
     #[expect(clippy::disallowed_methods, reason = "it ends with its socket, which the response holds")]
     tokio::spawn(connection.with_upgrades());
-    sender.send_request(request).await.inspect(warn_if_stale).context("send the request to meshd")
+    Ok(sender.send_request(request).await.inspect(warn_if_stale).map_err(ConnectionLost)?)
 }
 
 /// Without a quorum, a manager lists dead tasks as running.

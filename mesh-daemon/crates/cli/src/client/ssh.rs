@@ -80,7 +80,7 @@ impl Ssh {
             let (mut sender, mut child) = self.start().await?;
             let response = match sender.send_request(request()?).await {
                 Ok(response) => response,
-                Err(error) => return Err(explain(&mut child, &error).await),
+                Err(_) => return Err(explain(&mut child).await),
             };
             *session = Some((sender, child));
             return Ok(response);
@@ -96,7 +96,7 @@ impl Ssh {
         http.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(8 * WINDOW_BYTES);
         let (sender, connection) = match http.handshake(TokioIo::new(tokio::io::join(output, input))).await {
             Ok(both) => both,
-            Err(error) => return Err(explain(&mut child, &error).await),
+            Err(_) => return Err(explain(&mut child).await),
         };
         #[expect(
             clippy::disallowed_methods,
@@ -108,12 +108,12 @@ impl Ssh {
 }
 
 /// ssh and the node's shell have printed their own messages.
-async fn explain(child: &mut Child, error: &hyper::Error) -> anyhow::Error {
+async fn explain(child: &mut Child) -> anyhow::Error {
     match tokio::time::timeout(EXIT_TIMEOUT, child.wait()).await.ok().and_then(Result::ok).map(|status| status.code()) {
         Some(Some(127)) => anyhow!("the node has no meshctl in its PATH"),
         Some(Some(255) | None) => anyhow!("ssh has failed or lost its connection"),
         Some(Some(_)) | None => {
-            anyhow!("the ssh session has failed ({error}); the node's login scripts must print nothing")
+            anyhow!("the ssh session has failed; the node's login scripts must print nothing")
         }
     }
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::{change, resolve};
+use super::{change, resolve, shutdown};
 use crate::client::{Client, escape, filters};
 use crate::columns::{line, warn};
 use crate::types;
@@ -13,6 +13,8 @@ use crate::volume_move::{Mover, submit};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The rounds of moves after which a node that keeps getting data is given up.
 const MAX_ROUNDS: usize = 5;
+/// The longest wait for the drained tasks to start elsewhere.
+const MAX_START_SECONDS: u64 = 3600;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -21,6 +23,9 @@ pub(crate) struct Args {
     /// First move the volumes of its services to other nodes. Succeeds only if no service has data left on the node.
     #[arg(long, requires = "node", conflicts_with = "undo")]
     move_volumes: bool,
+    /// Change nothing, and only tell what would stop if the host were switched off. Fails if anything would.
+    #[arg(long, conflicts_with_all = ["move_volumes", "timeout", "force", "undo"])]
+    check: bool,
     /// Seconds to wait for all service tasks to stop.
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     timeout: u64,
@@ -32,10 +37,14 @@ pub(crate) struct Args {
     undo: bool,
 }
 
-pub(super) fn run(client: &Client, Args { node, move_volumes, timeout, force, undo }: Args) -> Result<()> {
+pub(super) fn run(client: &Client, Args { node, move_volumes, check, timeout, force, undo }: Args) -> Result<()> {
+    let deadline = || Instant::now() + Duration::from_secs(timeout.min(MAX_START_SECONDS));
     match node {
+        _ if check => shutdown::check(client, node.as_deref().unwrap_or("self")),
         None if undo => client.delete("/mesh/drain"),
-        None => drain_self(client, timeout, force),
+        // That is how a shutdown drains, which nobody could stop any more.
+        None if force => drain_self(client, timeout, force),
+        None => drain_self(client, timeout, force).and_then(|()| shutdown::tell(client, "self", deadline())),
         Some(node) if undo => set_availability(client, &node, "active"),
         Some(name) => {
             let node = client.get::<types::Node>(&format!("/nodes/{}", escape(&resolve(client, &name)?)))?;
@@ -46,7 +55,8 @@ pub(super) fn run(client: &Client, Args { node, move_volumes, timeout, force, un
                 warn_of_volumes(client, &node.id);
                 until_left(client, &node.id, timeout)?;
             }
-            line(format!("Node {name} is drained."))
+            line(format!("Node {name} is drained."))?;
+            shutdown::tell(client, &node.id, deadline())
         }
     }
 }

@@ -1,6 +1,7 @@
 //! `meshctl node`: manages swarm nodes.
 
 mod drain;
+mod shutdown;
 
 use anyhow::Result;
 use clap::Subcommand;

@@ -1,9 +1,10 @@
-//! `meshctl service logs`.
+//! `meshctl logs`, `service logs` and `stack logs`.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write, stderr, stdout};
 
 use anyhow::Result;
+use regex::bytes::Regex;
 use serde_json::json;
 
 use super::super::client::{Client, escape, is_not_found};
@@ -17,12 +18,25 @@ use crate::types;
 pub(crate) struct Args {
     /// Name or ID of a service or task.
     service: String,
+    #[command(flatten)]
+    options: Options,
+}
+
+/// Which lines to show, and how.
+#[derive(Clone, clap::Args)]
+pub(crate) struct Options {
     /// Follow log output.
     #[arg(short, long)]
     follow: bool,
     /// Show logs since timestamp (e.g. "2013-01-02T13:23:37Z") or relative (e.g. "42m" for 42 minutes).
     #[arg(long, default_value = "", hide_default_value = true)]
     since: String,
+    /// Show logs before a timestamp (e.g. "2013-01-02T13:23:37Z") or relative (e.g. "42m" for 42 minutes).
+    #[arg(long, default_value = "", hide_default_value = true, conflicts_with = "follow")]
+    until: String,
+    /// Show only the lines that match a regular expression ("(?i)" at its start ignores case).
+    #[arg(long, value_name = "PATTERN", allow_hyphen_values = true)]
+    grep: Option<Regex>,
     /// Number of lines to show from the end of the logs of each task.
     #[arg(short = 'n', long, default_value = "all")]
     tail: String,
@@ -55,15 +69,16 @@ pub(crate) fn any(client: &Client, args: &Args) -> Result<()> {
         return run(client, &Args { service: task.id, ..args.clone() });
     }
     match container::find(client, &args.service) {
-        Ok(found) => of_container(client, args, &found),
+        Ok(found) => of_container(client, &args.options, &found),
         Err(error) if is_not_found(&error) => run(client, args),
         Err(error) => Err(error),
     }
 }
 
-fn of_container(client: &Client, args: &Args, found: &types::ContainerDetails) -> Result<()> {
+fn of_container(client: &Client, args: &Options, found: &types::ContainerDetails) -> Result<()> {
     let path = format!("/containers/{}/logs?{}", found.id, args.query(false));
     args.read(client, &path, found.config.tty, |output, bytes| match args.output {
+        _ if !args.matches(bytes, false) => Ok(()),
         Output::Table => write(output, bytes),
         Output::Json => {
             let text = String::from_utf8_lossy(bytes);
@@ -86,8 +101,20 @@ fn document(output: u8, time: &str, name: &str, node: Option<&str>, message: &st
     write(1, format!("{line}\n").as_bytes())
 }
 
-impl Args {
-    /// Demultiplexes a log stream. TTY output has no frames: it is passed through, or split into lines for JSON.
+impl Options {
+    fn has_times(&self) -> bool {
+        self.timestamps || self.output == Output::Json
+    }
+
+    /// Whether `--grep` lets a line pass. It sees neither the time nor the details before the message.
+    fn matches(&self, line: &[u8], has_details: bool) -> bool {
+        let prefixes = usize::from(self.has_times()) + usize::from(has_details);
+        let message = line.splitn(prefixes + 1, |byte| *byte == b' ').last().unwrap_or_default();
+        let message = message.strip_suffix(b"\n").map_or(message, |rest| rest.strip_suffix(b"\r").unwrap_or(rest));
+        self.grep.as_ref().is_none_or(|pattern| pattern.is_match(message))
+    }
+
+    /// Demultiplexes a log stream. TTY output has no frames: it is passed through, or split into lines for JSON and `--grep`.
     fn read(
         &self,
         client: &Client,
@@ -101,8 +128,8 @@ impl Args {
             _ if !tty => {
                 frames.feed(chunk, |output, bytes| if bytes.is_empty() { Ok(()) } else { each(output, bytes) })
             }
-            Output::Table => each(1, chunk),
-            Output::Json => {
+            Output::Table if self.grep.is_none() => each(1, chunk),
+            Output::Table | Output::Json => {
                 line.extend_from_slice(chunk);
                 while let Some(end) = line.iter().position(|byte| *byte == b'\n') {
                     each(1, &line.drain(..=end).collect::<Vec<_>>())?;
@@ -115,40 +142,53 @@ impl Args {
 
     fn query(&self, details: bool) -> String {
         format!(
-            "stdout=1&stderr=1&follow={}&since={}&tail={}&timestamps={}&details={}",
+            "stdout=1&stderr=1&follow={}&since={}&until={}&tail={}&timestamps={}&details={}&mesh-kept=1",
             u8::from(self.follow),
             escape(&self.since),
+            escape(&self.until),
             escape(&self.tail),
-            u8::from(self.timestamps || self.output == Output::Json),
+            u8::from(self.has_times()),
             u8::from(details)
         )
     }
 }
 
-pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
-    let name = escape(&args.service);
+pub(super) fn run(client: &Client, Args { service, options }: &Args) -> Result<()> {
+    let name = escape(service);
     let (kind, tty) = match client.get::<types::Service>(&format!("/services/{name}")) {
         Ok(service) => ("services", service.spec.task_template.container_spec.is_some_and(|spec| spec.tty)),
         Err(error) if is_not_found(&error) => match client.get::<types::Task>(&format!("/tasks/{name}")) {
             Ok(task) => ("tasks", task.spec.container_spec.is_some_and(|spec| spec.tty)),
-            Err(error) if is_not_found(&error) => {
-                return Err(batch::bare(format!("no such task or service: {}", args.service)));
-            }
+            // The nodes may still have the logs of a service that was removed.
+            Err(error) if is_not_found(&error) => ("services", false),
             Err(error) => return Err(error),
         },
         Err(error) => return Err(error),
     };
+    let printed = print(client, options, &format!("/{kind}/{name}"), tty);
+    printed.map_err(|error| {
+        if is_not_found(&error) { batch::bare(format!("no such task or service: {service}")) } else { error }
+    })
+}
+
+/// Prints the logs of all services of a stack, in order of time.
+pub(crate) fn of_stack(client: &Client, stack: &str, options: &Options) -> Result<()> {
+    print(client, options, &format!("/mesh/stacks/{}", escape(stack)), false)
+}
+
+fn print(client: &Client, args: &Options, object: &str, tty: bool) -> Result<()> {
     let raw = (args.raw || tty) && args.output == Output::Table;
-    let mut printer = Printer { client, args, raw, writers: BTreeMap::new() };
-    let path = format!("/{kind}/{name}/logs?{}", args.query(!raw));
-    args.read(client, &path, tty, |output, bytes| printer.line(output, bytes))
+    let mut printer = Printer { client, args, raw, writers: BTreeMap::new(), nodes: BTreeMap::new() };
+    args.read(client, &format!("{object}/logs?{}", args.query(!raw)), tty, |output, bytes| printer.line(output, bytes))
 }
 
 struct Printer<'a> {
     client: &'a Client,
-    args: &'a Args,
+    args: &'a Options,
     raw: bool,
     writers: BTreeMap<String, Writer>,
+    /// The names of nodes by their IDs.
+    nodes: BTreeMap<String, String>,
 }
 
 /// Display names of a task and its node.
@@ -161,12 +201,14 @@ struct Writer {
 impl Printer<'_> {
     /// Prints a log line, received as timestamp, details and message.
     fn line(&mut self, output: u8, bytes: &[u8]) -> Result<()> {
+        if !self.args.matches(bytes, !self.raw) {
+            return Ok(());
+        }
         if self.raw {
             return write(output, bytes);
         }
         let text = String::from_utf8_lossy(bytes);
-        let has_time = self.args.timestamps || self.args.output == Output::Json;
-        let (time, rest) = if has_time { cut(&text) } else { ("", &*text) };
+        let (time, rest) = if self.args.has_times() { cut(&text) } else { ("", &*text) };
         let (context, message) = cut(rest);
         let Writer { task, node } = self.writer(context);
         if self.args.output == Output::Json {
@@ -185,21 +227,14 @@ impl Printer<'_> {
             context.split(',').find_map(of).unwrap_or_default()
         };
         let (task, node) = (field("com.docker.swarm.task.id"), field("com.docker.swarm.node.id"));
-        let found: Option<types::Task> = self.client.get(&format!("/tasks/{task}")).ok();
-        let service: Option<types::Service> =
-            self.client.get(&format!("/services/{}", field("com.docker.swarm.service.id"))).ok();
-        let mode = service.as_ref().map(|service| service.spec.mode.clone()).unwrap_or_default();
-        let name = service.map_or_else(|| "task".to_owned(), |service| service.spec.name);
-        let slot_name = match found {
-            Some(task) if mode.global.is_none() && mode.global_job.is_none() => format!("{name}.{}", task.slot),
-            _ => format!("{name}.{node}"),
-        };
+        let slot_name = Some(field("mesh.slot")).filter(|slot| !slot.is_empty()).unwrap_or_else(|| "task".to_owned());
         let id = if self.args.no_trunc { task } else { short(&task) };
         let task = if self.args.no_task_ids { slot_name } else { format!("{slot_name}.{id}") };
-        let node = match self.client.get::<types::Node>(&format!("/nodes/{node}")) {
+        let name_of = |id: &String| match self.client.get::<types::Node>(&format!("/nodes/{id}")) {
             Ok(found) if !self.args.no_resolve => found.description.hostname,
-            _ => node,
+            _ => id.clone(),
         };
+        let node = self.nodes.entry(node).or_insert_with_key(name_of).clone();
         let writer = Writer { task, node };
         self.writers.insert(context.to_owned(), writer.clone());
         writer

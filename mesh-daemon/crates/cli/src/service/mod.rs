@@ -3,6 +3,7 @@
 mod container;
 pub(super) mod logs;
 mod opts;
+mod pretty;
 pub(super) mod progress;
 pub(super) mod update_flags;
 mod update_rm;
@@ -41,7 +42,13 @@ pub(super) enum Command {
         style: task::PsStyle,
     },
     /// Display detailed information on one or more services.
-    Inspect(batch::InspectOpts),
+    Inspect {
+        #[command(flatten)]
+        services: batch::InspectOpts,
+        /// Print the information in a human friendly format.
+        #[arg(long, conflicts_with = "output")]
+        pretty: bool,
+    },
     /// Update a service.
     Update(Box<Update>),
     /// Scale one or multiple replicated services.
@@ -56,6 +63,14 @@ pub(super) enum Command {
     Rollback {
         /// Service name or ID.
         service: String,
+        #[command(flatten)]
+        waiting: WaitOpts,
+    },
+    /// Replace the tasks of one or more services, as an update would.
+    Restart {
+        /// Service names or IDs.
+        #[arg(required = true)]
+        services: Vec<String>,
         #[command(flatten)]
         waiting: WaitOpts,
     },
@@ -155,12 +170,16 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
         Command::Create(create) => self::create(client, *create),
         Command::Ls { style } => ls(client, &style, Vec::new()),
         Command::Ps { services, style } => ps(client, &services, &style),
-        Command::Inspect(services) => {
+        Command::Inspect { services, pretty: true } => {
+            batch::for_each(&services.names, |name| pretty::print(client, name))
+        }
+        Command::Inspect { services, pretty: false } => {
             batch::inspect(client, &services.names, |name| format!("/services/{}", escape(name)))
         }
         Command::Update(update) => self::update(client, *update),
         Command::Scale { scales, waiting } => scale(client, &scales, &waiting),
         Command::Rollback { service, waiting } => roll_back(client, &service, &waiting),
+        Command::Restart { services, waiting } => batch::for_each(&services, |name| restart(client, name, &waiting)),
         Command::Logs(args) => logs::run(client, &args),
         Command::Rm { services } => {
             Batch::new(&services).for_each_printing(|name| client.delete(&format!("/services/{}", escape(name))))
@@ -288,6 +307,16 @@ pub(super) fn schedule_state(service: &types::Service) -> Option<String> {
     Some(Vec::from_iter([running, last, success, next.ok()].into_iter().flatten()).join(", "))
 }
 
+/// The replica that the swarm has last moved by itself, while that runs.
+fn last_move(client: &Client, service: &types::Service, tasks: &[types::Task]) -> Option<String> {
+    let last = service.last_move.as_ref()?;
+    let task = tasks.iter().find(|task| task.id == last.task_id && task.status.state == "running")?;
+    let name = |id: &str| Some(client.get::<types::Node>(&format!("/nodes/{id}")).ok()?.description.hostname);
+    let (from, to, when) =
+        (name(&last.from_node_id)?, name(&task.node_id)?, ago(&last.at, jiff::Timestamp::now()).to_lowercase());
+    Some(format!("{}.{}: moved from {from} to {to} {when}, to spread the replicas", service.spec.name, task.slot))
+}
+
 fn ports(service: &types::Service) -> String {
     let published = service.endpoint.ports.iter().filter(|port| port.publish_mode == "ingress");
     let text = published.map(|port| format!("*:{}->{}/{}", port.published_port, port.target_port, port.protocol));
@@ -308,7 +337,9 @@ fn ps(client: &Client, names: &[String], style: &task::PsStyle) -> Result<()> {
                 .or_else(|| schedule_state(&service))
                 .map(|state| format!("{}: {state}", service.spec.name)),
         );
-        tasks.extend(client.get::<Vec<types::Task>>(&format!("/tasks{}", filters(&wanted)))?);
+        let own: Vec<types::Task> = client.get(&format!("/tasks{}", filters(&wanted)))?;
+        states.extend(last_move(client, &service, &own));
+        tasks.extend(own);
         Ok(())
     });
     if looked.is_ok() || !tasks.is_empty() {
@@ -393,4 +424,12 @@ fn roll_back(client: &Client, name: &str, waiting: &WaitOpts) -> Result<()> {
     put(client, &service, "&rollback=previous", &[])?;
     line(name)?;
     waiting.wait(client, &service.id, Asked::Rollback(before.as_ref()))
+}
+
+fn restart(client: &Client, name: &str, waiting: &WaitOpts) -> Result<()> {
+    let id = get(client, name)?.id;
+    let before = waiting.before(client, &id)?;
+    client.post_raw(&format!("/mesh/services/{}/restart", escape(name)))?;
+    line(name)?;
+    waiting.wait(client, &id, Asked::Update(before.as_ref()))
 }

@@ -269,16 +269,23 @@ impl<'a> History<'a> {
         }
         let (mut listing, now) =
             (Listing::new(["REVISION", "CREATED", "OUTCOME", "DESCRIPTION", "CHANGED"]), Timestamp::now());
-        let mut before = None;
+        let mut before = None::<Vec<_>>;
         for Revision { number, created_at, outcome, description, .. } in revisions {
-            let services = self.services(number)?;
-            let changed = before.map(|before: Vec<_>| between(&before, &services)).unwrap_or_default();
-            let changed = Vec::from_iter(changed.iter().map(|it| it.name.as_str())).join(", ");
+            let changed = match self.services(number) {
+                // A reader sees no environment, and so cannot tell what has changed.
+                Err(error) if is_refusal(&error) && !is_not_found(&error) => "(hidden)".to_owned(),
+                services => {
+                    let services = services?;
+                    let changed = before.replace(services.clone()).map(|before| changed_names(&before, &services));
+                    Vec::from_iter(changed.unwrap_or_default()).join(", ")
+                }
+            };
             listing.push([number.to_string(), ago(&created_at, now), outcome, description, changed]);
-            before = Some(services);
         }
         listing.print()?;
-        if !between(&before.unwrap_or_default(), &self.name.world(self.client)?.specs()).is_empty() {
+        if let Some(last) = before
+            && !between(&last, &self.name.world(self.client)?.specs()).is_empty()
+        {
             warn(&format!("The services differ from the last revision: see `meshctl stack diff {}`", self.name.text()));
         }
         Ok(())

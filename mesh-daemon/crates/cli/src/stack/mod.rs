@@ -101,6 +101,13 @@ pub(super) enum Command {
         #[command(flatten)]
         style: task::PsStyle,
     },
+    /// Fetch the logs of all services of a stack, also of their former tasks.
+    Logs {
+        /// Stack name.
+        stack: String,
+        #[command(flatten)]
+        options: services::logs::Options,
+    },
     /// List the services in the stack.
     Services {
         /// Stack name.
@@ -151,6 +158,7 @@ pub(super) fn run(client: impl Fn() -> Result<Client>, command: Command) -> Resu
         Command::Rollback(args) => rollback::run(&client()?, &args),
         Command::Ls { output } => ls(&client()?, output),
         Command::Ps { stack, style } => ps(&client()?, &stack, &style),
+        Command::Logs { stack, options } => services::logs::of_stack(&client()?, &stack, &options),
         Command::Services { stack, style } => list_services(&client()?, &stack, &style),
         Command::Rm { stacks, detach } => {
             let client = client()?;

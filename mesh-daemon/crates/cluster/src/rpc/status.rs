@@ -197,17 +197,16 @@ impl From<tonic::Status> for RpcError {
         // A status from the peer has no source, so a source means that the connection was lost.
         let lost = matches!(received, Code::Cancelled | Code::Unknown) && std::error::Error::source(&status).is_some();
         let code = if lost { Code::Unavailable } else { received };
-        // A local status says only "transport error"; its sources have the details.
-        let mut text = status.message().to_owned();
-        let (mut cause, mut unsent) = (std::error::Error::source(&status), false);
-        while let Some(because) = cause {
-            unsent |= because.is::<DialError>();
-            let detail = because.to_string();
-            if !text.contains(&detail) {
-                text = format!("{text}: {detail}");
-            }
-            cause = because.source();
-        }
+        let causes = || std::iter::successors(std::error::Error::source(&status), |cause| cause.source());
+        let dial = causes().find(|cause| cause.is::<DialError>());
+        // The words of a local status are those of hyper and h2. Only the system's own error tells a user something.
+        let text = match (dial, causes().last()) {
+            (Some(dial), _) => mesh_base::report::chain(dial),
+            (None, Some(root)) if root.is::<std::io::Error>() => format!("the connection was lost: {root}"),
+            (None, Some(_)) => "the connection was lost".to_owned(),
+            (None, None) => status.message().to_owned(),
+        };
+        let unsent = dial.is_some();
         let sent = status.metadata().get(CAUSE_HEADER);
         let cause = CAUSES.into_iter().find_map(|(cause, name)| (sent? == name).then_some(cause));
         Self { code, text, unsent, cause }
@@ -231,4 +230,12 @@ fn a_removal_is_known_by_its_cause_and_not_by_its_text() {
     let is_known = |sent: RpcError| RpcError::from(tonic::Status::from(sent)).is_node_removed_by_user();
     assert!(is_known(RpcError { text: "scrambled".to_owned(), ..error.clone() }));
     assert!(!is_known(RpcError { cause: None, ..error }));
+}
+
+#[test]
+fn a_lost_connection_is_not_told_in_the_words_of_a_library() {
+    let reset = std::io::Error::from(std::io::ErrorKind::ConnectionReset);
+    let errors: [Box<dyn std::error::Error + Send + Sync>; 2] = [Box::new(std::fmt::Error), Box::new(reset)];
+    let texts = errors.map(|error| RpcError::from(tonic::Status::from_error(error)).text);
+    assert_eq!(texts, ["the connection was lost", "the connection was lost: connection reset"]);
 }

@@ -27,6 +27,12 @@ pub fn service(service: &Service) -> types::Service {
         spec,
         autoscale,
         schedule: schedule(service),
+        last_move: service.last_move.map(|last| types::LastMove {
+            task_id: last.task.to_string(),
+            from_node_id: last.from.map(|node| node.to_string()).unwrap_or_default(),
+            at: time(last.begun),
+            ..types::LastMove::default()
+        }),
         previous_spec: service.previous_spec.as_deref().map(service_spec),
         endpoint: service.endpoint.as_ref().map(endpoint).unwrap_or_default(),
         update_status: service.update_status.as_ref().map(update_status),

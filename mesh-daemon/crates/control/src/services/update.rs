@@ -23,6 +23,8 @@ pub enum Intent {
     Replace(Option<Purpose>),
     /// The service returns to its previous spec.
     RollBack,
+    /// The service gets the spec, in which only the count of forced updates is new. The user has not vouched for its data by that.
+    Restart,
 }
 
 /// A client's update of a service, which has passed the checks that need no transaction.
@@ -70,6 +72,7 @@ impl<'a> Update<'a> {
                 (Origin::of(&sent, purpose), sent.mode.replicated.as_ref().and_then(|mode| mode.replicas))
             }
             Intent::RollBack => (Origin::of(&sent, None), None),
+            Intent::Restart => (Origin::Service, None),
         };
         let mut spec = sent.with_defaults();
         if intent != Intent::RollBack {
@@ -91,7 +94,7 @@ impl<'a> Update<'a> {
         let before = to_change(tx, self.name, self.version)?;
         let service = match self.intent {
             Intent::RollBack => roll_back(tx, before.clone(), now)?,
-            Intent::Replace(_) => self.replaced(tx, &before, now)?,
+            Intent::Replace(_) | Intent::Restart => self.replaced(tx, &before, now)?,
         };
         let has_same_rule =
             access_rules::has_same_rule(&before.spec.annotations.labels, &service.spec.annotations.labels);
@@ -106,7 +109,8 @@ impl<'a> Update<'a> {
             labels::check_redeployed(before, &service.spec)?;
         }
         // This is how `service update --force` arrives.
-        if self.spec.task_template.force_update > convert::service(before).spec.task_template.force_update {
+        let is_forced = self.spec.task_template.force_update > convert::service(before).spec.task_template.force_update;
+        if is_forced && self.intent != Intent::Restart {
             service.confirmed = Some(tx.version());
         }
         Ok(service)

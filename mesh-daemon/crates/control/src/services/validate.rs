@@ -81,7 +81,7 @@ fn labels(labels: &Labels) -> Result<(), Error> {
         }
     }
     for (label, least, most) in [
-        (REBALANCE_LABEL, 1, MAX_REBALANCE),
+        (REBALANCE_LABEL, 0, MAX_REBALANCE),
         (AFFINITY_LABEL, 1, MAX_AFFINITY),
         (NEW_FLOWS_LABEL, 1, MAX_NEW_FLOWS),
         (service::DISCOVERY_LABEL, 0, service::MAX_DISCOVERY_SECONDS as u32),

@@ -7,6 +7,7 @@ mod sites;
 pub mod task_count;
 #[cfg(test)]
 mod tests;
+pub mod whereabouts;
 
 use std::sync::Arc;
 

@@ -1,5 +1,6 @@
 //! The checks of `meshctl doctor` and of the dashboard.
 
+mod absent_nodes;
 mod deployments;
 mod import;
 pub mod nodes;
@@ -21,6 +22,7 @@ use mesh_store::Tables;
 pub fn complete(view: &Tables, findings: &mut Vec<Finding>) {
     findings.extend(deployments::findings(view));
     findings.extend(import::finding(view));
+    absent_nodes::drop_consequences(view, findings);
     name_blocked_gossip(view, findings);
     put_causes_first(view, findings);
 }

@@ -8,7 +8,7 @@ use mesh_model::id::NodeId;
 use mesh_model::node::{Node, NodeState};
 use mesh_store::Tables;
 
-use super::{probes, swarm};
+use super::{absent_nodes, probes, swarm};
 
 pub use super::probes::{MAX_MEMBERS, Report};
 
@@ -51,7 +51,10 @@ pub fn judge(view: &Tables, examiner: Examiner<'_>, answers: Vec<Answer<'_>>, no
     for Answer { node, has_vote, report, received_at } in answers {
         if let Some(problem) = node.manager_problem(|_| has_vote) {
             let fix = "this manager cannot be elected leader; if this persists, see its daemon's log or run `docker node demote`";
-            findings.extend(named(vec![Finding::warning("manager", problem.message, fix)], node.name()));
+            findings.extend(named(
+                vec![Finding::warning("manager", problem.message, fix).because_of(node.id)],
+                node.name(),
+            ));
         }
         match report {
             Ok(report) => {
@@ -62,7 +65,7 @@ pub fn judge(view: &Tables, examiner: Examiner<'_>, answers: Vec<Answer<'_>>, no
                 reports.push(report);
             }
             Err(why) => {
-                findings.push(unreachable_node(node, &why));
+                findings.push(unreachable_node(view, node, &why));
                 // The fault being probed for may be what lost its report.
                 let is_there = node.status.state == NodeState::Ready;
                 silent.extend(node.vteps.iter().filter(|_| is_there).map(|vtep| (node.name().to_owned(), *vtep)));
@@ -76,7 +79,8 @@ pub fn judge(view: &Tables, examiner: Examiner<'_>, answers: Vec<Answer<'_>>, no
     findings.extend(swarm::subnets(view).into_iter().chain(swarm::full_networks(view)));
     findings.extend(swarm::addresses_without_nodes(view).chain(swarm::renamed(view)));
     findings.extend(swarm::left_behind(view).chain(swarm::held_for_data(view)).chain(swarm::held_by_writer(view)));
-    let of_swarm = swarm::ports(view).chain(swarm::copy(view)).chain(swarm::brake(view, now));
+    let of_swarm =
+        swarm::ports(view).chain(swarm::copy(view)).chain(swarm::brake(view, now)).chain(swarm::notifications(view));
     findings.extend(named(of_swarm.collect(), examiner.hostname));
     Verdict { findings, has_lost_probes }
 }
@@ -95,19 +99,11 @@ pub fn named(mut findings: Vec<Finding>, node: &str) -> Vec<Finding> {
     findings
 }
 
-fn unreachable_node(node: &Node, why: &str) -> Finding {
-    let finding = match node.status.state {
-        NodeState::Down => Finding::broken(
-            "node",
-            format!("down: {}", node.status.message),
-            "start its daemon, or run `meshctl doctor` on it to check its connection to the leader; if it is permanently lost, run `docker node rm`, for a manager after `docker node demote`",
-        ),
-        NodeState::Disconnected => {
-            Finding::broken("node", &node.status.message, "check its host, its link and its daemon's log")
-        }
-        NodeState::Ready | NodeState::Unknown => Finding::broken("node", why, "see its daemon's log"),
-    };
-    Finding { node: node.name_or_id(), ..finding }
+fn unreachable_node(view: &Tables, node: &Node, why: &str) -> Finding {
+    if absent_nodes::is_absent(node) {
+        return absent_nodes::finding(view, node);
+    }
+    Finding { node: node.name_or_id(), ..Finding::broken(absent_nodes::CHECK, why, "see its daemon's log") }
 }
 
 pub(super) fn clock(leader: Timestamp, theirs: Timestamp) -> Finding {

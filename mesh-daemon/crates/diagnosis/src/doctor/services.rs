@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use mesh_base::finding::{Finding, Level};
 use mesh_control::access_rules;
+use mesh_deployment::condition::whereabouts;
 use mesh_store::{Key, Tables};
 
 use crate::cut_off::Parties;
@@ -12,7 +13,7 @@ use crate::earlier_calls::EarlierCalls;
 use crate::explain::bans::of_tasks;
 use crate::flow_findings::{LATELY, bans, closed_ports, denials, rate_limits};
 use crate::service_findings::{CHECK, Examined, MAX_LISTED, capped, nodes_of};
-use crate::types::{Flow, Flows};
+use crate::types::{Flow, Flows, ServiceReason};
 use crate::{Evidence, RECENT_SECONDS, Witnesses, wrong_addresses};
 
 /// The only finding about services of a manager that reaches no leader.
@@ -59,12 +60,17 @@ pub fn findings(view: &Tables, recent: Evidence, ever: Flows, now: Timestamp) ->
         let examined = Examined::new(view, service, all, &inspections, now);
         failed.extend(examined.failed_run().map(|began| (service.spec.annotations.name.as_str(), began)));
         let inward = inward.get(&service.spec.annotations.name).map_or(&[][..], Vec::as_slice);
+        let waits_for_node = [ServiceReason::NodeAway, ServiceReason::HomeAway, ServiceReason::NoNode];
+        let away = waits_for_node
+            .contains(&examined.condition.reason)
+            .then(|| whereabouts::absent_node(view, service))
+            .flatten();
         let own = [
-            examined.tasks(),
+            examined.tasks().map(|finding| away.into_iter().fold(finding, Finding::because_of)),
             examined.update(),
             examined.images(),
             examined.target_ports(),
-            examined.calls_to_none(inward, LATELY),
+            examined.calls_to_none(inward, LATELY).map(|finding| away.into_iter().fold(finding, Finding::because_of)),
             examined.calls_without_route(),
             examined.sick_tasks().or_else(|| examined.backlog(None)),
             examined.spread(),
@@ -74,7 +80,7 @@ pub fn findings(view: &Tables, recent: Evidence, ever: Flows, now: Timestamp) ->
         let own = own.into_iter().flatten().chain(examined.refusals(inward, LATELY));
         let own: Vec<_> = own.chain(doubts.map(|doubt| Finding::warning("rule", doubt, ""))).collect();
         healthy += usize::from(own.is_empty() && examined.condition.state.has_converged());
-        findings.extend(own);
+        findings.extend(own.into_iter().chain(examined.last_move()));
     }
     findings.extend(Parties::of(view).tolerated(&inspections, &ever.flows));
     let earlier = EarlierCalls { view, failed, now };

@@ -40,6 +40,17 @@ pub(super) fn copy(view: &Tables) -> Option<Finding> {
     Some(Finding::warning("swarm", found, "to use it for real, run `meshctl swarm update --rehearsal=false`"))
 }
 
+/// Nobody else would learn that the messages do not arrive.
+pub(super) fn notifications(view: &Tables) -> Option<Finding> {
+    let failure = &view.cluster()?.notifications.as_ref()?.failure;
+    Some(if failure.is_empty() {
+        Finding::ok("notifications", "the swarm posts its troubles")
+    } else {
+        let fix = "mend the receiver, or name another with `meshctl swarm update --notify URL`";
+        Finding::warning("notifications", format!("the last message has not arrived: {failure}"), fix)
+    })
+}
+
 /// The brake holds back the replacement of tasks.
 pub(super) fn brake(view: &Tables, now: Timestamp) -> Option<Finding> {
     let held = view.nodes().iter().filter(|node| node.status.stage() == Stage::Absent);
@@ -111,9 +122,12 @@ pub(super) fn held_for_data(view: &Tables) -> impl Iterator<Item = Finding> {
         let is_of_data = |reason: &Reason| {
             matches!(reason, Reason::WaitsAfterRestore(_) | Reason::WaitsForHome { .. } | Reason::WaitsForData(_))
         };
-        let error = &task.status.reason().filter(is_of_data)?.to_string();
-        let (reason, fix) = error.split_once("; ").unwrap_or((error, "let that node take the task again"));
-        Some(Finding::warning("volumes", format!("{}.{}: {reason}", task.service_name, task.slot), fix))
+        let reason = task.status.reason().filter(is_of_data)?;
+        let error = &reason.to_string();
+        let (found, fix) = error.split_once("; ").unwrap_or((error, "let that node take the task again"));
+        let finding = Finding::warning("volumes", format!("{}.{}: {found}", task.service_name, task.slot), fix);
+        let Reason::WaitsForHome { node, .. } = reason else { return Some(finding) };
+        Some(view.nodes().by_name(&node).fold(finding, |finding, home| finding.because_of(home.id)))
     })
 }
 
@@ -124,6 +138,14 @@ pub(super) fn held_by_writer(view: &Tables) -> impl Iterator<Item = Finding> {
         let is_other = |other: &&Arc<Task>| (other.service_id, other.slot) != (task.service_id, task.slot);
         let writer = view.tasks().get(id).filter(is_other).filter(|other| other.desired_state <= TaskState::Running)?;
         let [slot, other] = [task, writer].map(|task| format!("{}.{}", task.service_name, task.slot));
+        if writer.one_off.is_some() {
+            let found = format!("{slot}: waits for a `meshctl run`, which writes to its volumes");
+            return Some(Finding::warning(
+                "volumes",
+                found,
+                format!("let that end, or run `meshctl kill {}`", writer.name()),
+            ));
+        }
         let mut mounts = task.spec.container.shared_writable_mounts().map(|mount| mount.source.as_str());
         let shared = mounts.find(|own| writer.spec.container.shared_writable_mounts().any(|its| its.source == *own));
         let reason = format!(

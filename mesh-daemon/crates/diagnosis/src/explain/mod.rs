@@ -1,6 +1,7 @@
 //! Whether one service reaches another, step by step along the way.
 //!
 //! A step that cannot be checked is a warning, and never passes.
+#![expect(clippy::result_large_err, reason = "a check ends with its finding, once for each question")]
 
 mod address;
 pub(super) mod bans;

@@ -50,7 +50,9 @@ impl Action {
             Self::Constrain { task, constraints } => {
                 on_task(tx, *task, |task| task.spec.placement.constraints.clone_from(constraints))
             }
-            Self::Move { service, last } => on_service(tx, *service, |service| service.last_move = Some(*last)),
+            Self::Move { service, last } => {
+                on_service(tx, *service, |service| (service.last_move, service.movable) = (Some(*last), None))
+            }
             Self::Verify(task) => on_task(tx, *task, |task| task.is_unverified = false),
             Self::Volumes(changes) => Change::apply_all(changes, tx).map(drop),
             Self::MoveVolumes { after, changes, stopped } => move_volumes(tx, after, changes, stopped),

@@ -78,7 +78,7 @@ fn port_guard(view: &Tables, task: &Task, before: Option<&PortGuard>) -> Option<
 
 /// The topics of a backend. A node that knows a service must know all its tasks, so that Maglev tables are identical.
 fn backend_topics(view: &Tables, task: &Task) -> Vec<Topic> {
-    let service = task.service_id.and_then(|service| view.services().get(service));
+    let service = task.acts_as().and_then(|service| view.services().get(service));
     // Connections to the ports of a removed service must drain on every node.
     let mut ports = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
     let without = || Vec::from_iter(ports.any(|port| port.publish_mode == PublishMode::Ingress).then_some(Topic::All));
@@ -305,7 +305,7 @@ impl AssignmentSet {
         let node = task.node_id.and_then(|node| view.nodes().get(node)).filter(|_| is_attached);
         // The task may still be running if only the daemon is gone.
         let is_lost = node.is_some_and(|node| node.status.state == NodeState::Down);
-        let is_non_serving = is_lost || task.status.state < TaskState::Running;
+        let is_non_serving = is_lost || task.status.state < TaskState::Running || task.one_off.is_some();
         let topics = if guard.is_some() { vec![Topic::All] } else { backend_topics(view, task) };
         let container = task.status.container.as_ref();
         let awaits_ports = wanted && !is_lost && is_non_serving && container.is_some_and(|it| it.awaits_ports);
@@ -313,7 +313,7 @@ impl AssignmentSet {
             Item::Backend(Backend {
                 id: task.id,
                 name: task.name(),
-                service: task.service_id,
+                service: task.acts_as(),
                 node: node.id,
                 networks: task.networks.clone(),
                 draining: !wanted,

@@ -265,7 +265,13 @@ impl Dispatcher {
         down: Stream<bytes::Bytes>,
     ) -> Result<Stream<bytes::Bytes>, RpcError> {
         let invited = self.relays.invite(node)?;
-        let away = || RpcError::new(Code::Unavailable, format!("node {node} has no session with this manager"));
+        let away = || {
+            let why = match self.inner.store.view().nodes().get(node) {
+                Some(known) => format!("node {} does not answer", known.name_or_id()),
+                None => format!("node {node} has been removed from the swarm"),
+            };
+            RpcError::new(Code::Unavailable, why)
+        };
         let invite = self.inner.sessions().of.get(&node).filter(|live| live.connected).map(|live| live.invite.clone());
         let invitation = ManagerMessage::Invitation { relay: invited.number(), request };
         invite.ok_or_else(away)?.send(invitation).await.map_err(|_| away())?;

@@ -241,6 +241,7 @@ impl Session {
             let own = write(&NodeRecord {
                 role: node.role,
                 replaced_by: node.replaced_by,
+                receiver: cluster.receiver().filter(|_| node.replaced_by.is_none()),
                 recovery: cluster.recovery.as_ref().map(|it| mesh_cluster::ca::prove_recovery(&cluster.root_ca, it.at)),
                 data_path_port: cluster.data_path_port,
                 published_at: PublishedAt::of(&cluster.spec.annotations.labels).unwrap_or_default(),

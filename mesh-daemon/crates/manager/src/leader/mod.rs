@@ -7,11 +7,14 @@ mod former_hostnames;
 mod handover;
 mod https;
 mod import;
+mod leases;
 mod maintenance;
 mod moves;
+mod notifications;
 mod presence;
 mod roles;
 mod rotation;
+mod spreading;
 mod term;
 mod unregistered;
 
@@ -120,6 +123,9 @@ impl Leader {
             self.supervised("the leader's provision for sites", || term.run(https::Provision)),
             self.supervised("the leader's orders of certificates", || term.run(https::Ordering::default())),
             self.supervised("the leader's supervision of sites", || term.run(https::Supervision::default())),
+            self.supervised("the leader's leases of one-off containers", || term.run(leases::Leases::default())),
+            self.supervised("the leader's notifications", || term.run(notifications::Notifier::default())),
+            self.supervised("the leader's spreading of replicas", || term.run(spreading::Spreading::default())),
             self.supervised("the leader's autoscaler", move || async move {
                 Ok(autoscaler::lead(&self.store, term.number, &self.clock, self.dispatcher.loads()).await?)
             }),

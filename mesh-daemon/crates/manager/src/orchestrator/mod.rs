@@ -14,7 +14,7 @@ mod inheritance;
 mod job;
 mod monitor;
 mod reaper;
-mod rebalance;
+pub(crate) mod rebalance;
 mod reinstatement;
 mod replicated;
 mod reservations;

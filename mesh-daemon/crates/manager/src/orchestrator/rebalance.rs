@@ -3,6 +3,8 @@
 //! A service with the label `mesh.rebalance-seconds` is rebalanced, start-first unless it writes files. A move starts only if the
 //! scheduler would choose a node with at least two fewer tasks of the service, so tasks never oscillate.
 //!
+//! Without the label, one replica leaves a node that has [all of them](crowded), once the leader has found it [movable](Service::movable).
+//!
 //! A task that is [cut off](mesh_model::node::NodeDescription::cut_off) and writes no files moves without the label, in the order of
 //! its updates, if the scheduler would choose a node on which nothing is cut off.
 
@@ -16,17 +18,19 @@ use mesh_model::meta::Labels;
 use mesh_model::service::{REBALANCE_LABEL, Service, ServiceMode, UpdateState};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
-use mesh_store::{Tables, is_current};
+use mesh_store::{Key, Tables, is_current, node_matches};
 
 use super::super::action::Action;
 use super::super::scheduler::{Candidate, Decision, Failures, schedule};
-use super::slot::{NodeFit, Slot, is_cut_off, node_fit};
+use super::slot::{NodeFit, Slot, is_cut_off, is_live, node_fit};
 use super::{Context, Plan, later, starts_first};
 
 /// Limit of the exponential backoff after failed moves.
 const MAX_BACKOFF_DOUBLINGS: u32 = 6;
 /// The interval between the moves of tasks that are cut off.
 const CUT_OFF_INTERVAL: Duration = Duration::from_secs(3);
+/// The interval between moves without the label.
+const SPREAD_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The interval between moves; None if rebalancing is off.
 pub(super) fn wait(labels: &Labels) -> Option<Duration> {
@@ -38,7 +42,12 @@ pub(super) fn wait(labels: &Labels) -> Option<Duration> {
 pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot], plan: &mut Plan) {
     let (view, writes_files) = (context.view, service.spec.task.container.writes_shared_files());
     let cut_off = slots.iter().find(|slot| !writes_files && slot.live().any(|task| is_cut_off(view, task))).copied();
-    let asked = cut_off.map(|_| CUT_OFF_INTERVAL).or_else(|| wait(&service.spec.annotations.labels));
+    let movable = service.movable.filter(|movable| context.now < movable.until).and_then(|movable| {
+        let is_crowded = crowded(view, service)?.1.iter().any(|task| task.id == movable.task);
+        slots.iter().find(|slot| is_crowded && slot.live().any(|task| task.id == movable.task)).copied()
+    });
+    let asked = cut_off.map(|_| CUT_OFF_INTERVAL).or(movable.map(|_| SPREAD_INTERVAL));
+    let asked = asked.or_else(|| wait(&service.spec.annotations.labels));
     let (Some(wait), ServiceMode::Replicated { .. }) = (asked, service.spec.mode) else { return };
     if !is_quiet(view, service, slots) || is_tied(view, service, slots) {
         return;
@@ -54,19 +63,46 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
     }
     // Poll, because a returning node does not mark this service dirty.
     plan.wake_at(later(context.now, wait));
-    let moving = match cut_off {
-        Some(slot) => slot.live().next().and_then(|task| target(view, service, task)).map(|_| slot),
+    let moving = match cut_off.or(movable) {
+        Some(slot) => slot.live().next().filter(|task| has_better_node(view, service, task)).map(|_| slot),
         None => candidate(view, service, slots),
     };
     let Some(moving) = moving else { return };
     let alone = (writes_files || cut_off.is_some()) && !starts_first(service);
     let old = moving.live().next().filter(|_| alone).map(|old| old.id);
     let new = context.task(service, moving.slot_id, if alone { TaskState::Ready } else { TaskState::Running });
-    plan.actions.push(Action::Move { service: service.id, last: Move { task: new.id, begun: context.now, failures } });
+    let from = moving.live().next().and_then(|old| old.node_id);
+    plan.actions
+        .push(Action::Move { service: service.id, last: Move { task: new.id, begun: context.now, failures, from } });
     plan.actions.push(match old {
         Some(old) => Action::Replace { old, new },
         None => Action::Create(new),
     });
+}
+
+/// The node that has all replicas of a service without the label, and those that a move cannot harm but for their connections.
+///
+/// A worker without a port may be in the middle of a job, and a writable mount may hold state.
+pub(crate) fn crowded<'a>(view: &'a Tables, service: &Service) -> Option<(NodeId, Vec<&'a Arc<Task>>)> {
+    let is_default = !service.spec.annotations.labels.contains_key(REBALANCE_LABEL);
+    matches!(service.mode(), ServiceMode::Replicated { replicas: 2.. } if is_default).then_some(())?;
+    let live = || view.tasks().by_key(Key::Service(service.id)).filter(|task| is_live(task));
+    let node = live().next()?.node_id?;
+    live().all(|task| task.node_id == Some(node) && task.status.state == TaskState::Running).then_some(())?;
+    let constraints = &service.spec.task.placement.constraints;
+    view.nodes().iter().find(|other| other.id != node && other.takes_tasks() && node_matches(other, constraints))?;
+    let is_harmless = |task: &&Arc<Task>| {
+        task.status
+            .container
+            .as_ref()
+            .is_some_and(|container| container.is_stateless && !container.listeners.is_empty())
+    };
+    Some((node, live().filter(is_harmless).collect()))
+}
+
+/// Whether the scheduler would put the task on another node. That costs a look at all tasks.
+pub(crate) fn has_better_node(view: &Tables, service: &Service, task: &Task) -> bool {
+    target(view, service, task).is_some_and(|node| Some(node) != task.node_id)
 }
 
 /// Whether its slots would return to their nodes: they have a named volume, or have written to a directory.

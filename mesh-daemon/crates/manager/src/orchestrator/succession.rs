@@ -133,8 +133,10 @@ impl Context<'_> {
     fn inherited(&self, service: &Service) -> &Inherited {
         self.inherited.get_or_init(|| {
             let mut all = Inherited::default();
-            for task in self.view.tasks().iter().filter(|task| task.service_id.is_some_and(|id| id != service.id)) {
-                if task.service_name == service.spec.annotations.name {
+            let is_other =
+                |task: &&Arc<Task>| task.one_off.is_some() || task.service_id.is_some_and(|id| id != service.id);
+            for task in self.view.tasks().iter().filter(is_other) {
+                if task.one_off.is_none() && task.service_name == service.spec.annotations.name {
                     all.namesakes.push(Arc::clone(task));
                 }
                 if is_live(task) || may_run(self.view, task) {
@@ -171,8 +173,12 @@ pub(super) fn plan<'a>(view: &Tables, service: &Service, slots: impl Iterator<It
     }
 }
 
-/// The places at which its service no longer wants a task: after a removal, a scaling or an update of mounts.
+/// The places at which its service no longer wants a task: after a removal, a scaling or an update of mounts. A one-off container
+/// that has to write alone keeps tasks from its places in the same way.
 pub(crate) fn left_behind(view: &Tables, task: &Task) -> Places {
+    if task.one_off.is_some_and(|one_off| one_off.is_sole_writer) {
+        return places_of(view, task, &task.spec.container);
+    }
     let Some(id) = task.service_id.filter(|_| task.spec.container.writes_shared_files()) else {
         return Places::default();
     };

@@ -26,10 +26,11 @@ pub(super) fn plan(view: &Tables, service: &Service, slots: &mut BTreeMap<SlotId
         let counts = |task: &Task| is_live(task) && !task.status.state.is_terminal() && !is_of_before(task);
         let tasks: Vec<_> = slot.tasks.iter().filter(|task| counts(task)).cloned().collect();
         let claims: Vec<_> = tasks.iter().enumerate().map(|(age, task)| Claim::new(view, service, task, age)).collect();
-        let moves_tasks = wait(&service.spec.annotations.labels).is_some();
+        let has_moved = |task: &Arc<Task>| service.last_move.is_some_and(|last| last.task == task.id);
+        let moves_tasks = wait(&service.spec.annotations.labels).is_some() || tasks.last().is_some_and(has_moved);
         for (task, claim) in tasks.iter().zip(&claims) {
             let is_outdone = claims.iter().any(|other| other.supersedes(claim, moves_tasks));
-            if !is_outdone || (!claim.runs && service.last_move.is_some_and(|last| last.task == task.id)) {
+            if !is_outdone || (!claim.runs && has_moved(task)) {
                 continue;
             }
             plan.actions.push(Action::SetDesiredState { task: task.id, state: TaskState::Shutdown });
@@ -62,7 +63,7 @@ impl Claim {
         match self.fits.cmp(&other.fits) {
             Ordering::Less => false,
             Ordering::Greater => self.runs,
-            // The older task has the connections and volumes, so it wins unless the service is rebalanced.
+            // The older task has the connections and volumes, so it wins unless the slot is being moved.
             Ordering::Equal if self.runs && other.runs && moves_tasks => self.age > other.age,
             Ordering::Equal => (self.state, other.age) > (other.state, self.age),
         }

@@ -37,6 +37,9 @@ fn changed(view: &Tables, task: &Task, change: &ContainerChange, now: Timestamp)
     if task.desired_state == TaskState::Remove {
         return Err(denied(format!("container {} is being removed", task.name())));
     }
+    if task.one_off.is_some() {
+        return Err(denied(format!("container {} belongs to a `meshctl run`, and runs once", task.name())));
+    }
     let mut task = task.clone();
     // A disconnect may name the removed network by its id.
     if !matches!(change, ContainerChange::Disconnect(_)) {

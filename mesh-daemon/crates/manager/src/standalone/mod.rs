@@ -15,10 +15,9 @@ use mesh_model::service::{Endpoint, EndpointSpec, Port, PublishMode};
 use mesh_model::standalone::{Attachment, ContainerOptions, ContainerRequest, MIN_ID_PREFIX, Standalone};
 use mesh_model::state::TaskState;
 use mesh_model::task::{NetworkAttachmentSpec, RestartCondition, RestartPolicy, Task, TaskSpec, TaskStatus};
-use mesh_store::{Error, Key, Object as _, Store, Tables, Tx, WatchEvent};
+use mesh_store::{Error, Key, Object as _, Store, Tables, Tx, WatchEvent, is_mac_taken};
 
 use super::action::Action;
-use super::task_ids::is_mac_taken;
 
 /// A watch returns the current status after this time.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(20);
@@ -36,7 +35,8 @@ pub(super) fn among<'a>(tasks: impl IntoIterator<Item = &'a Arc<Task>>) -> impl 
 /// Deletes a finished task that was removed or has `--rm`, and any task whose node is gone.
 pub(super) fn plan(view: &Tables, task: TaskId) -> Option<Action> {
     let task = view.tasks().get(task)?;
-    let is_unwanted = task.auto_remove || task.desired_state == TaskState::Remove;
+    // The client of a one-off container reads its error first.
+    let is_unwanted = task.auto_remove && task.one_off.is_none() || task.desired_state == TaskState::Remove;
     // An unassigned task never gets a final status.
     let is_over = task.status.state.is_terminal()
         || (task.desired_state == TaskState::Remove && task.status.state < TaskState::Assigned);

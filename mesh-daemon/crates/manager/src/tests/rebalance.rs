@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use mesh_model::history::Movable;
 use mesh_model::node::{Availability, NodeState};
-use mesh_model::service::{REBALANCE_LABEL, ServiceSpec, UpdateConfig, UpdateOrder};
+use mesh_model::service::{REBALANCE_LABEL, Service, ServiceSpec, UpdateConfig, UpdateOrder};
 use mesh_model::state::TaskState;
+use mesh_model::task::{ContainerStatus, Task};
 
 use super::{Fixture, image, replicas};
 
@@ -141,5 +143,37 @@ fn tasks_that_are_cut_off_stay_if_most_nodes_are_or_no_other_takes_them() {
         (1..=cut).for_each(|node| cut_off(&mut world, node, &name));
         world.pass_time(60.0);
         assert_eq!(world.on_nodes(), before, "{cut} of {nodes}");
+    }
+}
+
+#[test]
+fn without_the_label_only_a_replica_that_is_found_movable_leaves_a_node_that_has_all() {
+    let cases =
+        [("a web server", None, true, true, 9), ("off", Some("0"), true, true, 9), ("a worker", None, false, true, 9)];
+    let more = [("with a volume of its image", None, true, false, 9), ("an old finding", None, true, true, 0)];
+    for (what, label, listens, is_stateless, lifetime) in cases.into_iter().chain(more) {
+        let mut world = Fixture::new(2);
+        world.on_node(2, |node| node.spec.availability = Availability::Drain);
+        world.with_service(|spec| {
+            replicas(3)(spec);
+            spec.annotations.labels.extend(label.map(|seconds| (REBALANCE_LABEL.to_owned(), seconds.to_owned())));
+        });
+        world.on_node(2, |node| node.spec.availability = Availability::Active);
+        let task = world.running()[0].clone();
+        let container =
+            ContainerStatus { is_stateless, listeners: Vec::from_iter(listens.then_some(80)), ..Default::default() };
+        world.write(|tx| tx.modify::<Task>(task.id, |task| task.status.container = Some(container.clone())));
+        world.pass_time(100.0);
+        assert_eq!(world.on_nodes(), BTreeMap::from([(1, 3)]), "{what}");
+        let movable = Movable { task: task.id, until: world.now() + jiff::SignedDuration::from_secs(lifetime) };
+        world.write(|tx| tx.modify::<Service>(task.service_id.unwrap(), |service| service.movable = Some(movable)));
+        for _ in 0..100 {
+            world.pass_time(0.1);
+            assert!(world.running().len() >= 3, "{what}");
+        }
+        let has_left = world.running().iter().all(|other| other.id != task.id);
+        let expected =
+            if what == "a web server" { (BTreeMap::from([(1, 2), (2, 1)]), true) } else { ([(1, 3)].into(), false) };
+        assert_eq!((world.on_nodes(), has_left), expected, "{what}");
     }
 }

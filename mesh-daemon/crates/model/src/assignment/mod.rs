@@ -285,6 +285,9 @@ pub struct NodeRecord {
     /// The manager whose recovery has drained the node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replaced_by: Option<SocketAddr>,
+    /// Where the node reports that it has lost its managers. It keeps that in memory alone, as it does secrets.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub receiver: Option<super::notifications::Receiver>,
 }
 
 /// Identifies an assignment item.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use mesh_images::{BlobSource, Credentials, Described, Digest, Export, ImageDetails, ImageSummary, RegistryOptions};
 use mesh_model::container::ContainerSpec;
 use mesh_model::id::TaskId;
+use mesh_model::kept_log::{KeptLog, LogAuthor, LogScope};
 use tokio::sync::watch;
 
 use super::lsm::{AppArmor, Selinux};
@@ -123,6 +124,8 @@ impl Containers for OciRuntime {
                 // After a failure, still remove the other containers.
                 left = left.and(self.0.remove(&directory.id()).await);
             }
+            let inner = Arc::clone(&self.0);
+            blocking(move || Ok(inner.kept_logs.shrink_to(0))).await?;
             left?;
             self.0.hierarchies.remove_empty(&self.0.options.cgroup_parent);
             // The directory may be shared, so it is removed only if empty.
@@ -165,6 +168,30 @@ impl Monitoring for OciRuntime {
         Box::pin(async move {
             let (directory, _) = self.0.record(id)?;
             self.0.log_readers.open(directory, query).await
+        })
+    }
+
+    fn keep_log<'a>(&'a self, id: &'a ContainerId, author: LogAuthor) -> RuntimeFuture<'a, ()> {
+        let (inner, id) = (Arc::clone(&self.0), id.clone());
+        Box::pin(blocking(move || {
+            let (directory, record) = inner.record(&id)?;
+            inner
+                .kept_logs
+                .keep(&directory, author, record.created)
+                .map_err(RuntimeError::file("keep", &directory.logs()))
+        }))
+    }
+
+    fn kept_logs(&self, scope: &LogScope) -> Vec<KeptLog> {
+        self.0.kept_logs.list(scope)
+    }
+
+    fn read_kept_log(&self, task: TaskId, query: LogQuery) -> RuntimeFuture<'_, LogStream> {
+        Box::pin(async move {
+            match self.0.kept_logs.directory(task) {
+                Some(directory) => self.0.log_readers.open(directory, LogQuery { follow: false, ..query }).await,
+                None => Ok(Box::pin(futures_util::stream::empty()) as LogStream),
+            }
         })
     }
 

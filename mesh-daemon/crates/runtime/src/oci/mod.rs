@@ -66,7 +66,7 @@ use self::attach::AttachSockets;
 pub(super) use self::cgroup::Hierarchies;
 use self::exit_cache::ExitCache;
 pub(super) use self::init::find_init;
-use self::logs::LogReaders;
+use self::logs::{KeptLogs, LogReaders};
 pub use self::lsm::SelinuxLabelling;
 use self::lsm::{AppArmor, Selinux};
 pub use self::options::OciOptions;
@@ -97,6 +97,7 @@ struct Inner {
     attach_sockets: AttachSockets,
     log_readers: LogReaders,
     log_usage: watch::Sender<LogUsage>,
+    kept_logs: KeptLogs,
     tree_sizes: tree_size::TreeSizes,
     removed: ExitCache,
     listed: listing::ListedFiles,
@@ -156,6 +157,7 @@ impl OciRuntime {
             attach_sockets: AttachSockets::default(),
             log_readers: LogReaders::default(),
             log_usage: watch::Sender::default(),
+            kept_logs: KeptLogs::open(&options.root),
             tree_sizes: tree_size::TreeSizes::default(),
             removed: ExitCache::default(),
             listed: listing::ListedFiles::default(),

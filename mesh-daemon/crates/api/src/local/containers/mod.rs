@@ -8,6 +8,7 @@ mod control;
 mod detach;
 pub(crate) mod endpoints;
 mod exec;
+mod forward;
 mod hijacked;
 mod inspect;
 mod list;
@@ -44,6 +45,7 @@ pub(crate) use self::endpoints::complete;
 pub(crate) use self::exec::{
     Execs, create as create_exec, inspect as inspect_exec, resize as resize_exec, start as start_exec,
 };
+pub(crate) use self::forward::forward;
 pub(crate) use self::inspect::inspect;
 pub(crate) use self::list::{all, list};
 pub(crate) use self::list_cache::ListCache;

@@ -12,6 +12,7 @@ use super::Caller;
 use super::caller::cut;
 use super::routes::Route;
 use crate::audit::Log;
+use crate::local::remote_containers;
 use crate::types::AuditEntry;
 use crate::{ApiContext, convert};
 
@@ -22,6 +23,7 @@ const PARAMETERS: &[&str] = &[
     "repo",
     "tag",
     "path",
+    "port",
     "signal",
     "force",
     "rollback",
@@ -41,6 +43,7 @@ const FIELDS: &[&str] = &[
     "Container",
     "User",
     "Privileged",
+    "ReadOnlyVolumes",
     "Action",
     "Subnets",
     "AllNodes",
@@ -62,6 +65,10 @@ impl<'a> PendingEntry<'a> {
             let values: Vec<_> = values.map(|(_, value)| value.as_str()).collect();
             (!values.is_empty()).then(|| ((*wanted).to_owned(), cut(&values.join(","))))
         });
+        // The ID of a container says nothing once that is gone.
+        let path = uri.path().find("/containers/").and_then(|start| uri.path().get(start..));
+        let task = path.and_then(|path| remote_containers::task_name(api, path));
+        let details = details.chain(task.map(|name| ("task".to_owned(), cut(&name))));
         let entry = AuditEntry {
             time: convert::time(api.node.now()),
             node: node(api),

@@ -39,11 +39,17 @@ const MAX_DOCUMENT_BYTES: usize = 512 << 20;
 pub(crate) struct ReaderLimits {
     relayed: Arc<Semaphore>,
     redactions: Arc<Semaphore>,
+    /// Held during a survey. Those that wait are as many as the readers' connections at most.
+    survey: tokio::sync::Mutex<()>,
 }
 
 impl Default for ReaderLimits {
     fn default() -> Self {
-        Self { relayed: Arc::new(Semaphore::new(MAX_RELAYED)), redactions: Arc::new(Semaphore::new(MAX_REDACTIONS)) }
+        Self {
+            relayed: Arc::new(Semaphore::new(MAX_RELAYED)),
+            redactions: Arc::new(Semaphore::new(MAX_REDACTIONS)),
+            survey: tokio::sync::Mutex::default(),
+        }
     }
 }
 
@@ -59,10 +65,10 @@ pub(crate) async fn answer<F: Future<Output = Response<Body>>>(
         let route = routes::find(request.method(), &path);
         match (caller.access, route.rule) {
             (Access::Full, Rule::Audited | Rule::AuditedWithBody) => audited(api, caller, &route, request, next).await,
-            (Access::Full, Rule::Open | Rule::Redacted | Rule::Events | Rule::Logs | Rule::Closed) => {
+            (Access::Full, Rule::Open | Rule::Redacted | Rule::Survey | Rule::Events | Rule::Logs | Rule::Closed) => {
                 Ok(next(request).await)
             }
-            (Access::Read | Access::ReadWithLogs, Rule::Open | Rule::Redacted | Rule::Events)
+            (Access::Read | Access::ReadWithLogs, Rule::Open | Rule::Redacted | Rule::Survey | Rule::Events)
             | (Access::ReadWithLogs, Rule::Logs) => read(api, route.rule, &path, request, next).await,
             (Access::Read, Rule::Logs)
             | (Access::Read | Access::ReadWithLogs, Rule::Closed | Rule::Audited | Rule::AuditedWithBody) => {
@@ -121,12 +127,13 @@ async fn read<F: Future<Output = Response<Body>>>(
         is_relayed.then(|| Arc::clone(&api.readers.relayed).try_acquire_owned()).transpose().map_err(|_| {
             Error::unavailable(format!("too many read-only requests to other nodes: the limit is {MAX_RELAYED}"))
         })?;
+    let _turn = if rule == Rule::Survey { Some(api.readers.survey.lock().await) } else { None };
     // No read needs a header or a body. With them a reader could ask an upstream to upgrade or to compress.
     let (mut head, _) = request.into_parts();
     head.headers.clear();
     let has_body = head.method != Method::HEAD;
     let (mut head, mut body) = next(Request::from_parts(head, Body::empty())).await.into_parts();
-    if has_body && head.status.is_success() && matches!(rule, Rule::Redacted | Rule::Events) {
+    if has_body && head.status.is_success() && matches!(rule, Rule::Redacted | Rule::Survey | Rule::Events) {
         head.headers.remove(header::CONTENT_LENGTH);
         head.headers.remove(header::TRANSFER_ENCODING);
         body = if rule == Rule::Events { redact::events(body) } else { redacted(api, body).await? };

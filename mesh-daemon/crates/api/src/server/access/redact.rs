@@ -55,7 +55,7 @@ fn field(name: &str, value: &mut Value) {
         ("env", Value::Array(variables)) => variables.iter_mut().for_each(hide_value),
         // Empty is valid base64.
         ("data", Value::String(payload)) => payload.clear(),
-        ("err" | "error", Value::String(error)) => {
+        ("err" | "error" | "found" | "fix", Value::String(error)) => {
             if let Some(quote) = QUOTE_MARKERS.iter().filter_map(|marker| Some(error.find(marker)? + marker.len())).min() {
                 error.replace_range(quote.., REDACTED);
             }

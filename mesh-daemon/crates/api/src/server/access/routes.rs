@@ -3,7 +3,7 @@
 //! An endpoint without a line here is closed to readers and recorded. A test fails until every route of the router has
 //! its line.
 
-use Rule::{Audited, AuditedWithBody, Closed, Events, Logs, Open, Redacted};
+use Rule::{Audited, AuditedWithBody, Closed, Events, Logs, Open, Redacted, Survey};
 use axum::http::Method;
 
 /// Who may use an endpoint, and what is recorded.
@@ -13,6 +13,8 @@ pub(super) enum Rule {
     Open,
     /// Open to readers, who get a [redacted](super::redact) document.
     Redacted,
+    /// As `Redacted`, but one request at a time, because it gives every node work.
+    Survey,
     /// Open to readers, who get redacted events.
     Events,
     /// Open to readers if the operator allows logs.
@@ -34,8 +36,7 @@ const ROUTES: &[(&str, &str, Rule)] = &[
     ("GET /health", "system.health", Open),
     ("GET /metrics", "system.metrics", Open),
     ("GET /system/df", "system.df", Redacted),
-    // It sends probes between all nodes.
-    ("GET /doctor", "system.doctor", Closed),
+    ("GET /doctor", "system.doctor", Survey),
     ("POST /auth", "registry.login", Audited),
     // The daemon connects to the registry that the client names.
     ("GET /distribution/**", "registry.inspect", Closed),
@@ -53,12 +54,19 @@ const ROUTES: &[(&str, &str, Rule)] = &[
     ("GET /nodes/*", "node.inspect", Open),
     ("DELETE /nodes/*", "node.remove", Audited),
     ("POST /nodes/*/update", "node.update", AuditedWithBody),
+    ("GET /mesh/nodes/*/shutdown", "node.check-shutdown", Open),
+    ("POST /mesh/notifications", "swarm.notify", Audited),
     ("GET /services", "service.list", Redacted),
     ("GET /services/*", "service.inspect", Redacted),
     ("GET /services/*/logs", "service.logs", Logs),
     ("POST /services/create", "service.create", AuditedWithBody),
     ("POST /services/*/update", "service.update", AuditedWithBody),
     ("DELETE /services/*", "service.remove", Audited),
+    ("POST /mesh/services/*/restart", "service.restart", Audited),
+    ("POST /mesh/services/*/run", "service.run", AuditedWithBody),
+    ("POST /mesh/runs/*", "run.renew", Closed),
+    ("DELETE /mesh/runs/*", "run.remove", Closed),
+    ("GET /mesh/stacks/*/logs", "stack.logs", Logs),
     ("GET /tasks", "task.list", Redacted),
     ("GET /tasks/*", "task.inspect", Redacted),
     ("GET /tasks/*/logs", "task.logs", Logs),
@@ -111,8 +119,7 @@ const ROUTES: &[(&str, &str, Rule)] = &[
     ("GET /mesh/sites", "site.list", Open),
     ("GET /mesh/sites/root", "site.root", Open),
     ("GET /mesh/names", "system.names", Open),
-    // It has the errors of tasks, which may quote their output.
-    ("GET /mesh/explain", "service.explain", Closed),
+    ("GET /mesh/explain", "service.explain", Survey),
     ("GET /mesh/audit", "audit.list", Closed),
     ("GET /mesh/firewall", "firewall.list", Open),
     ("POST /mesh/firewall", "firewall.change", AuditedWithBody),
@@ -147,6 +154,7 @@ const ROUTES: &[(&str, &str, Rule)] = &[
     ("POST /containers/*/wait", "container.wait", Closed),
     ("POST /containers/*/resize", "container.resize", Closed),
     ("POST /containers/*/attach", "container.attach", Audited),
+    ("POST /containers/*/forward", "container.forward", Audited),
     ("POST /containers/*/exec", "container.exec", AuditedWithBody),
     ("POST /containers/*/*", "container.change", Audited),
     ("POST /exec/*/start", "exec.start", Audited),
@@ -170,8 +178,7 @@ const ROUTES: &[(&str, &str, Rule)] = &[
     ("POST /volumes/create", "volume.create", AuditedWithBody),
     ("POST /volumes/prune", "volume.prune", Audited),
     ("DELETE /volumes/*", "volume.remove", Audited),
-    // It makes every node measure its volumes.
-    ("GET /mesh/volumes", "volume.list", Closed),
+    ("GET /mesh/volumes", "volume.list", Survey),
     ("GET /mesh/import", "import.inspect", Closed),
     ("POST /mesh/import", "import.submit", Audited),
     // The leader polls these two.
@@ -180,7 +187,7 @@ const ROUTES: &[(&str, &str, Rule)] = &[
     ("GET /mesh/import/nodes/*/**", "import.docker", Audited),
     ("POST /mesh/import/nodes/*/**", "import.step", Audited),
     ("POST /mesh/volumes/*/move", "volume.move", Audited),
-    ("GET /mesh/volume-moves", "volume.list", Closed),
+    ("GET /mesh/volume-moves", "volume.list", Redacted),
     ("GET /mesh/volume-moves/*", "volume.inspect", Closed),
     ("POST /mesh/volume-moves/*/cancel", "volume.cancel-move", Audited),
     ("POST /mesh/services/*/choose-volumes", "volume.choose", Audited),

@@ -149,6 +149,23 @@ pub(crate) async fn update(
     Ok(Json(types::Updated { warnings, ..types::Updated::default() }))
 }
 
+/// Replaces all tasks by the service's update policy.
+pub(crate) async fn restart(State(api): Api, Path(name): Path<String>) -> Result<StatusCode, Error> {
+    let view = api.view().await?;
+    let service = find::<Service>(&view, &name)?;
+    if service.spec.mode.is_job() {
+        let why = format!("service {name} is a job: `meshctl service update --force {name}` runs it again");
+        return Err(Error::precondition(why));
+    }
+    let mut spec = convert::service(&service).spec;
+    spec.task_template.force_update = spec.task_template.force_update.wrapping_add(1);
+    let found = api.nodes().survey_for(&view, &[(service.id, &spec)]).await;
+    let update = Update::new(&view, &name, service.meta.version, spec, Intent::Restart, AuthChange::Keep)?;
+    let now = api.node.now();
+    api.apply(|tx| update.apply(tx, &found, now)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
 pub(crate) async fn remove(State(api): Api, Path(name): Path<String>) -> Result<StatusCode, Error> {
     api.apply(|tx| services::remove(tx, &name)).await?;
     Ok(StatusCode::OK)

@@ -3,6 +3,7 @@
 //! The writer appends to the highest number, rotates when that file is full, and deletes the oldest beyond the limit. Files
 //! are never renamed, so a reader's position (number and offset) stays valid. `node_limit` bounds the sum of all containers.
 
+mod kept;
 mod lines;
 mod links;
 mod node_limit;
@@ -22,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use self::open_files::{OpenFiles, if_present};
 use crate::{LogLine, LogQuery, RuntimeError, Stream};
 
+pub(super) use self::kept::KeptLogs;
 pub(super) use self::lines::Lines;
 pub(super) use self::links::Links;
 pub(super) use self::node_limit::enforce_node_limit;

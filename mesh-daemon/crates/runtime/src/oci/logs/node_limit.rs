@@ -1,6 +1,6 @@
 //! Bounds the sum of a node's container logs. It needs no help from the shims, which may be of an older version.
 //!
-//! Rotated files are deleted. A shim may hold a container's newest file open, so the start of that becomes a hole instead: this
+//! The logs of removed containers go first. Rotated files are deleted. A shim may hold a container's newest file open, so the start of that becomes a hole instead: this
 //! frees the space, and all offsets stay valid.
 
 use std::fs::{self, File};
@@ -24,6 +24,8 @@ use crate::{LogUsage, RuntimeError, State};
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The default limit is this fraction of the file system.
 const DEFAULT_DIVISOR: u64 = 10;
+/// The logs of removed containers also go while less than this fraction is free, so that they never fill a disk.
+const RESERVE_DIVISOR: u64 = 10;
 /// The unit in which file systems free space. A container keeps at least this much, because its last lines say why it ended.
 const BLOCK_BYTES: u64 = 4096;
 
@@ -52,17 +54,16 @@ pub(in crate::oci) async fn enforce_node_limit(runtime: Weak<Inner>) {
 
 fn check(inner: &Inner) -> Result<(), RuntimeError> {
     let root = &inner.options.root;
-    let limit = match inner.options.log_limit {
-        Some(limit) => limit,
-        None => match DiskSpace::of(root).map_err(RuntimeError::file("stat", root))?.total {
-            // The file system has no size.
-            0 => u64::MAX,
-            total => total / DEFAULT_DIVISOR,
-        },
-    };
+    let disk = DiskSpace::of(root).map_err(RuntimeError::file("stat", root))?;
+    // A file system may have no size.
+    let default = if disk.total == 0 { u64::MAX } else { disk.total / DEFAULT_DIVISOR };
+    let limit = inner.options.log_limit.unwrap_or(default);
     let containers = inner.directories()?;
     let mut by_container: Vec<_> = containers.iter().map(files_of).collect();
     let bytes: u64 = by_container.iter().flatten().map(|file| file.bytes).sum();
+    let lacking = (disk.total / RESERVE_DIVISOR).saturating_sub(disk.free);
+    let room = limit.saturating_sub(bytes).min(inner.kept_logs.bytes().saturating_sub(lacking));
+    let kept = inner.kept_logs.shrink_to(room);
     let (mut freed, mut result) = (0, Ok(()));
     if bytes > limit {
         for (container, files) in containers.iter().zip(&mut by_container) {
@@ -80,7 +81,7 @@ fn check(inner: &Inner) -> Result<(), RuntimeError> {
         if usage.trimmed_bytes == 0 && freed > 0 {
             tracing::warn!(limit, "container logs exceed --log-limit; removing the oldest from now on");
         }
-        *usage = LogUsage { bytes: bytes - freed, trimmed_bytes: usage.trimmed_bytes + freed };
+        *usage = LogUsage { bytes: bytes - freed + kept, trimmed_bytes: usage.trimmed_bytes + freed };
     });
     result.and(links::renew_all(root, &containers).map_err(RuntimeError::file("link the logs below", root)))
 }
