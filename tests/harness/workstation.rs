@@ -57,10 +57,11 @@ impl Workstation {
             symlink(program("meshctl")?, self.home.join("node").join(name))?;
         }
         let server = format!(
-            "HostKey {home}/host\nAuthorizedKeysFile {home}/user.pub\nPidFile none\nStrictModes no\nUsePAM no\n\
+            "HostKey {home}/host\nAuthorizedKeysFile {home}/authorized_keys\nPidFile none\nStrictModes no\nUsePAM no\n\
              DisableForwarding yes\nMaxSessions 1\nSetEnv HOME={home} PATH={home}/node\n"
         );
         fs::write(self.home.join("sshd_config"), server)?;
+        fs::copy(self.home.join("user.pub"), self.home.join("authorized_keys"))?;
         fs::write(self.home.join("known_hosts"), format!("* {}", fs::read_to_string(self.home.join("host.pub"))?))?;
         // ssh finds its files by the user's entry in /etc/passwd, and not by HOME.
         let client = format!(
@@ -74,6 +75,14 @@ impl Workstation {
         sshd.wait_line("Server listening", SSHD_TIMEOUT)?;
         (self.sshd, self.daemon) = (Some(sshd), format!("ssh://root@{}{}", node.host.ip4, node.socket().display()));
         Ok(())
+    }
+
+    /// Lets its key reach the API of that node and nothing else, as that of a pipeline.
+    pub fn restrict_key(&mut self, node: &Node) -> Result<()> {
+        let command = format!("DOCKER_HOST=unix://{} meshctl system dial-stdio", node.socket().display());
+        let key = fs::read_to_string(self.home.join("user.pub"))?;
+        self.daemon = format!("ssh://root@{}", node.host.ip4);
+        Ok(fs::write(self.home.join("authorized_keys"), format!("restrict,command=\"{command}\" {key}"))?)
     }
 
     /// How often sshd has let somebody in.
@@ -95,8 +104,22 @@ impl Workstation {
     /// A command line without quotes.
     pub fn command(&self, line: &str) -> Result<Cmd> {
         let meshctl = program("meshctl")?.display().to_string();
-        let words = line.split(' ').map(|word| if word == "meshctl" { &meshctl } else { word });
-        let path = format!("{}/bin:{}", self.home.display(), std::env::var("PATH")?);
+        self.with_words(line.split(' ').map(|word| if word == "meshctl" { &meshctl } else { word }))
+    }
+
+    /// A line of the shell.
+    pub fn shell(&self, line: &str) -> Result<Cmd> {
+        self.with_words(["sh", "-c", line])
+    }
+
+    /// A line of the shell, on a terminal.
+    pub fn typed(&self, line: &str) -> Result<Cmd> {
+        self.with_words(["script", "-qec", line, "/dev/null"])
+    }
+
+    fn with_words<'a>(&self, words: impl IntoIterator<Item = &'a str>) -> Result<Cmd> {
+        let programs = program("meshctl")?.with_file_name("");
+        let path = format!("{}/bin:{}:{}", self.home.display(), programs.display(), std::env::var("PATH")?);
         let command = self.host.ns.command(words).dir(&self.project).limit(COMMAND_TIMEOUT).env("PATH", path);
         let command = command
             .env("DOCKER_HOST", &self.daemon)

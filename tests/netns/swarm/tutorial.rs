@@ -4,6 +4,7 @@ use anyhow::{Context as _, Result, ensure};
 use harness::nodes::Nodes;
 use harness::{https, image, program};
 
+use super::pages::{Step, blocks, steps};
 use super::{plan, turn};
 
 const PAGE: &str = include_str!("../../../docs/tutorial.md");
@@ -12,39 +13,6 @@ const IMAGES: [&str; 2] = ["nginx:1.26", "nginx:1.27"];
 const WELCOME: &str = "<title>Welcome to nginx!</title>";
 /// The step that `cargo xtask test boot` covers.
 const INSTALL: &str = "apt install ";
-
-struct Step {
-    /// `node1`, `node2` or `laptop`.
-    host: &'static str,
-    line: &'static str,
-    /// Lines of its output, in which `...` stands for any words.
-    shown: Vec<&'static str>,
-}
-
-fn blocks(language: &str) -> impl Iterator<Item = &'static str> {
-    PAGE.split("```").skip(1).step_by(2).filter_map(move |block| block.strip_prefix(language))
-}
-
-fn steps() -> Vec<Step> {
-    let mut steps = Vec::new();
-    for line in blocks("console\n").flat_map(str::lines) {
-        match line.split_once("# ").or_else(|| line.split_once("$ ")) {
-            Some((host, line)) => steps.push(Step { host, line, shown: Vec::new() }),
-            None => steps.last_mut().unwrap().shown.push(line),
-        }
-    }
-    steps
-}
-
-fn has_line(output: &str, shown: &str) -> bool {
-    output.lines().any(|line| {
-        let mut rest = line;
-        shown
-            .split_whitespace()
-            .filter(|word| *word != "...")
-            .all(|word| rest.split_once(word).map(|(_, after)| rest = after).is_some())
-    })
-}
 
 /// Returns the output, if it is what the page shows.
 fn run(nodes: &Nodes, step: &Step, token: &str) -> Result<String> {
@@ -57,7 +25,7 @@ fn run(nodes: &Nodes, step: &Step, token: &str) -> Result<String> {
     };
     let programs = program("meshctl")?.parent().context("no directory")?.display().to_string();
     let output = command.env("PATH", format!("{programs}:{}", std::env::var("PATH")?)).run()?.stdout;
-    ensure!(step.shown.iter().all(|shown| has_line(&output, shown)), "it has printed:\n{output}");
+    ensure!(step.is_shown_in(&output), "it has printed:\n{output}");
     Ok(output)
 }
 
@@ -73,8 +41,8 @@ fn the_tutorial_works_as_it_is_written() {
     for node in &nodes.nodes {
         node.command(&["load"]).input(&archive).run().unwrap();
     }
-    std::fs::write(nodes.nodes[0].root().join("compose.yml"), blocks("yaml\n").next().unwrap()).unwrap();
-    let (steps, mut token) = (steps(), String::new());
+    std::fs::write(nodes.nodes[0].root().join("compose.yml"), blocks(PAGE, "yaml\n").next().unwrap()).unwrap();
+    let (steps, mut token) = (steps(PAGE), String::new());
     assert!(steps.len() > 15, "the page has lost its commands");
     for step in steps.iter().filter(|step| !step.line.starts_with(INSTALL)) {
         let what = format!("{}: {}", step.host, step.line);
