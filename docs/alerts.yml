@@ -1,5 +1,5 @@
 # Prometheus alert rules for nodes run with `meshd node --metrics-addr` (docs/reference/metrics.md).
-# List this file under `rule_files`. `instance` is the reporting node.
+# List this file under `rule_files`, and name the scrape job `mesh`. `instance` is the reporting node.
 groups:
   - name: mesh
     rules:
@@ -24,6 +24,14 @@ groups:
         annotations:
           summary: "{{ $value }} nodes are down"
           action: Start them, or remove lost ones with `docker node rm`
+      - alert: MeshNodeNotScraped
+        # The other rules are blind for such a node.
+        expr: up{job="mesh"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}"
+          action: Check that the node runs, that its meshd.toml has `metrics-addr`, and that its firewall lets Prometheus in
       - alert: MeshTasksMissing
         # A service without ports that has exited with 0 may be a migration that has done its work.
         expr: >-

@@ -39,8 +39,6 @@ services:
       rollback_config: {order: start-first}
       labels:
         mesh.https: ${DOMAIN:?set it to the name of the site}:8000
-        # Spreads the replicas again when a host has returned.
-        mesh.rebalance-seconds: 60
       resources: {limits: {memory: 512M}}
 
   # Runs once for each new image, while the old application still serves.
@@ -58,8 +56,8 @@ services:
     environment:
       POSTGRES_USER: shop
       POSTGRES_DB: shop
-      POSTGRES_PASSWORD_FILE: /run/secrets/db_password
-    secrets: [db_password]
+      POSTGRES_PASSWORD_FILE: /run/secrets/db_first_password
+    secrets: [db_first_password]
     volumes: ["db:/var/lib/postgresql/data"]
     shm_size: 256M
     healthcheck:
@@ -92,18 +90,18 @@ services:
 
   prometheus:
     image: prom/prometheus:v2.53.5
-    ports: ["9090:9090"]
     configs:
       - {source: prometheus, target: /etc/prometheus/prometheus.yml}
       - {source: alerts, target: /etc/prometheus/alerts.yml}
-    volumes: ["metrics:/prometheus"]
+    # It finds the nodes by a manager's read-only API, whose socket root may open.
+    user: root
+    volumes: ["metrics:/prometheus", "/run/mesh/read-only:/run/mesh:ro"]
     healthcheck:
       <<: *health-timing
       test: [CMD, wget, -qO, /dev/null, "http://127.0.0.1:9090/-/healthy"]
     stop_grace_period: 1m
     deploy:
-      # Prometheus has no login, so only the nodes may ask. If its node dies, it moves and starts without its history.
-      labels: {mesh.port.9090.allow: "192.0.2.1,192.0.2.2"}
+      placement: {constraints: [node.role==manager]}
       update_config: {failure_action: rollback}
 
 networks:
@@ -120,5 +118,7 @@ configs:
   alerts: {file: ../alerts.yml}
 
 secrets:
+  # The database has an entry of its own, so that a new password for its clients does not restart it.
+  db_first_password: {external: true, name: shop-db-password}
   db_password: {external: true, name: shop-db-password}
   restic: {file: restic.env}

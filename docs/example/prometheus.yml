@@ -6,6 +6,8 @@ rule_files: [alerts.yml]
 
 scrape_configs:
   - job_name: mesh
-    static_configs:
-      # Every node, at its `metrics-addr`.
-      - targets: ["192.0.2.1:9323", "192.0.2.2:9323"]
+    # Every node of the swarm, at the port of its `metrics-addr`.
+    dockerswarm_sd_configs:
+      - {host: "unix:///run/mesh/docker.sock", role: nodes, port: 9323}
+    relabel_configs:
+      - {source_labels: [__meta_dockerswarm_node_hostname], target_label: instance}

@@ -122,6 +122,7 @@ fn no_alert_fires_on_a_healthy_swarm_and_each_on_a_broken_one() {
         &[
             ("MeshManagerSilent", "1 managers"),
             ("MeshNodeDown", "1 nodes"),
+            ("MeshNodeNotScraped", "192.0.2.3:9323"),
             ("MeshTasksMissing", "pinned runs 0 tasks"),
             ("MeshScheduledJobFails", "nightly: run_failed"),
             ("MeshNodeProblem", "node3: silent"),

@@ -33,6 +33,7 @@ fn the_production_example_works_as_its_readme_says() {
     backups::a_dump_that_breaks_off_is_not_stored(&site).unwrap();
     backups::the_rows_outlive_their_host(&mut site, &notes).unwrap();
     backups::a_bad_dump_changes_nothing(&site, &notes).unwrap();
+    a_new_password_fails_no_request(&site).unwrap();
 }
 
 fn the_proxy_redirects_to_https_and_keeps_its_certificate(site: &Site) -> Result<()> {
@@ -58,28 +59,43 @@ fn only_allowed_services_reach_the_database(site: &Site) -> Result<()> {
     Ok(())
 }
 
-fn an_update_fails_no_request(site: &Site) -> Result<()> {
-    site.shell(r#"sed -i 's/^VERSION = .*/VERSION = "next"/' app/app.py"#)?;
-    let update = commands("Update")?;
-    let (updated, answers) = std::thread::scope(|scope| {
-        let updating = scope.spawn(|| site.shell(&update));
+/// Writes rows while it runs the commands below a heading.
+fn fails_no_request(site: &Site, heading: &str) -> Result<()> {
+    let (script, note) = (commands(heading)?, format!("during {heading}"));
+    let (outcome, answers) = std::thread::scope(|scope| {
+        let running = scope.spawn(|| site.shell(&script));
         let mut answers = Vec::new();
-        while !updating.is_finished() {
+        while !running.is_finished() {
             // The proxy repeats no request that a task has read, so it hides no failure of the application.
-            answers.push(site.request("notes", "--data meanwhile"));
+            answers.push(site.request("notes", &format!("--data '{note}'")));
             std::thread::sleep(REQUEST_INTERVAL);
         }
-        (updating.join().unwrap(), answers)
+        (running.join().unwrap(), answers)
     });
-    updated?;
+    outcome?;
     let failures: Vec<_> = answers.iter().filter_map(|answer| answer.as_ref().err()).collect();
     ensure!(answers.len() > 20 && failures.is_empty(), "of {} requests failed: {failures:#?}", answers.len());
-    ensure!(site.request("notes", "")?.matches("meanwhile").count() == answers.len(), "rows are missing");
+    ensure!(site.request("notes", "")?.matches(&note).count() == answers.len(), "rows are missing");
+    println!("{} requests were answered {note}", answers.len());
+    Ok(())
+}
+
+fn an_update_fails_no_request(site: &Site) -> Result<()> {
+    site.shell(r#"sed -i 's/^VERSION = .*/VERSION = "next"/' app/app.py"#)?;
+    fails_no_request(site, "Update")?;
     for _ in 0..20 {
         ensure!(site.request("version", "")? == "next\n", "an old task still answers");
     }
-    println!("{} requests were answered during the update", answers.len());
     Ok(())
+}
+
+fn a_new_password_fails_no_request(site: &Site) -> Result<()> {
+    let old = site.shell("meshctl exec shop_app cat /run/secrets/db_password")?;
+    let login = format!("meshctl exec -e PGPASSWORD={} shop_app psql -U shop -c 'table notes'", old.trim());
+    site.shell(&login)?;
+    fails_no_request(site, "Change the password")?;
+    ensure!(site.shell(&login).is_err(), "the old password still works");
+    site.shell(&commands("Back up")?).map(drop)
 }
 
 fn prometheus_watches_every_node(site: &Site) -> Result<()> {
@@ -87,7 +103,10 @@ fn prometheus_watches_every_node(site: &Site) -> Result<()> {
     let names: Vec<_> = alerts.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
     site.nodes.until("Prometheus has all nodes, and no alert", |nodes| {
         let series = site.prometheus("query?query=mesh_build_info")?.to_string();
-        ensure!(nodes.nodes.iter().all(|node| series.contains(&format!("\"{}:9323\"", node.host.ip4))), "{series}");
+        ensure!(
+            nodes.nodes.iter().all(|node| series.contains(&format!("\"instance\":\"{}\"", node.host.name))),
+            "{series}"
+        );
         let groups = site.prometheus("rules")?;
         let rules = groups["groups"][0]["rules"].as_array().context("no rules")?;
         ensure!(rules.iter().all(|rule| rule["health"] == "ok" && rule["state"] == "inactive"), "{groups:#}");

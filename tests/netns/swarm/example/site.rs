@@ -32,11 +32,15 @@ pub(super) struct Site {
 impl Site {
     /// Does what the README's "Prepare" asks for.
     pub(super) fn start() -> Result<Self> {
-        let arguments = ["--metrics-addr", "0.0.0.0:9323"].map(str::to_owned).to_vec();
         let bed = Testbed::new(&plan(2))?;
+        let readers = bed.folder("readers")?.display().to_string();
+        // The nodes share a file system.
+        let arguments = |at| {
+            vec!["--metrics-addr=0.0.0.0:9323".to_owned(), format!("--read-only-socket={readers}/{at}/docker.sock")]
+        };
         let authority = Authority::start(&bed, Duration::from_hours(90 * 24))?;
         authority.point(DOMAIN, FLOATING)?;
-        let nodes = swarm_on(bed, 1, |_| NodeOptions { arguments: arguments.clone(), ..authority.node_options() });
+        let nodes = swarm_on(bed, 1, |at| NodeOptions { arguments: arguments(at), ..authority.node_options() });
         load_proxy(&nodes, &caddy()?.context("the example needs Caddy: install micromamba")?)?;
         nodes.nodes[0].meshctl(&["swarm", "update", "--acme-directory", &authority.directory])?;
         let laptop = Workstation::new(&nodes.bed, &nodes.bed.clients[0], &nodes.nodes[0])?;
@@ -44,7 +48,7 @@ impl Site {
         let outside = nodes.bed.clients[0].ip4;
         let mut site = Self { servers: Vec::new(), authority, laptop, nodes };
         site.shell(&format!(
-            "cp -r '{DOCS}/example/.' .; cp '{DOCS}/alerts.yml' ..
+            "cp -r '{DOCS}/example/.' .; cp '{DOCS}/alerts.yml' ..; sed -i 's|/run/mesh/read-only|{readers}/0|' compose.yml
             sh '{SCRIPTS}/settings.sh' {outside} {FLOATING}; sh '{SCRIPTS}/images.sh'"
         ))?;
         site.serve(8000, &format!("python3 '{SCRIPTS}/repository.py' {outside}"))?;
@@ -77,10 +81,11 @@ impl Site {
         self.shell(&format!("curl -fsS {more} https://{DOMAIN}/{path}"))
     }
 
-    /// Asks Prometheus from a node.
+    /// Asks Prometheus through `meshctl forward`.
     pub(super) fn prometheus(&self, path: &str) -> Result<Value> {
-        let manager = &self.nodes.nodes[0];
-        let response = curl(manager.ns(), &format!("http://{}:9090/api/v1/{path}", manager.host.ip4), &[])?;
+        let mut forward = self.laptop.command("meshctl forward shop_prometheus 9090")?.spawn()?;
+        forward.wait_line("Forwarding", SERVER_TIMEOUT)?;
+        let response = curl(&self.nodes.bed.clients[0].ns, &format!("http://localhost:9090/api/v1/{path}"), &[])?;
         Ok(serde_json::from_str::<Value>(&response.body)?["data"].take())
     }
 }
