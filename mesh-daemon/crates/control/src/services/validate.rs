@@ -405,8 +405,9 @@ mod tests {
             "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}}})
         };
         check(&[("", label("30"))], Ok(()));
-        for value in ["0", "true", "-1", "86401", ""] {
-            check(&[("", label(value))], Err("label mesh.rebalance-seconds must be from 1 to 86400"));
+        check(&[("", label("0"))], Ok(()));
+        for value in ["true", "-1", "86401", ""] {
+            check(&[("", label(value))], Err("label mesh.rebalance-seconds must be from 0 to 86400"));
         }
     }
 
