@@ -3,6 +3,7 @@
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 
+use mesh_archive::TarEntry;
 use rustix::fs::{self, AtFlags, FileType, Gid, Mode, Stat, Timespec, Timestamps, Uid, XattrFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,8 @@ use super::path_in;
 const MAX_XATTR: usize = 64 << 10;
 /// Each host's policy gives this one, and another host may have none.
 const SELINUX: &[u8] = b"security.selinux";
+/// The beginnings of the names that Linux has. An archive from another system may have others.
+const NAMESPACES: [&str; 4] = ["user.", "security.", "trusted.", "system.posix_acl_"];
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Attributes {
@@ -52,6 +55,23 @@ impl Attributes {
             time(stat.st_mtime.into(), stat.st_mtime_nsec.into()),
         ];
         Ok(Self { mode: stat.st_mode, uid: stat.st_uid, gid: stat.st_gid, times, extended })
+    }
+
+    pub(crate) fn of_entry(entry: &TarEntry, kind: FileType) -> io::Result<Self> {
+        let id = |id: u64| u32::try_from(id).map_err(|_| io::Error::other("its owner has more than 32 bits"));
+        let extended = entry.xattrs().filter(|(name, _)| NAMESPACES.iter().any(|known| name.starts_with(known)));
+        Ok(Self {
+            mode: kind.as_raw_mode() | entry.mode & 0o7777,
+            uid: id(entry.uid)?,
+            gid: id(entry.gid)?,
+            times: [(i64::try_from(entry.mtime).unwrap_or(0), 0); 2],
+            extended: extended.map(|(name, value)| (name.into(), value.into())).collect(),
+        })
+    }
+
+    /// The extended attributes that hold on any host.
+    pub(crate) fn portable(&self) -> impl Iterator<Item = &(Vec<u8>, Vec<u8>)> {
+        self.extended.iter().filter(|(name, _)| name != SELINUX)
     }
 
     /// The owner comes first, because a new one clears the set-ID bits and the capabilities.

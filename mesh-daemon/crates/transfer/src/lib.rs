@@ -3,15 +3,22 @@
 //! The sender keeps a manifest of what the receiver has, and each pass sends what differs from that. The copy is exact after a pass during
 //! which nothing has changed. Owners, modes, times, links, holes, special files and extended attributes are kept. Both sides go by
 //! descriptors of directories and single names, so neither follows a link.
+//!
+//! A [`Mirror`] is such a copy on the same host. [`pack`] and [`unpack`] turn a tree that nothing changes into a tar archive, and back.
 
+#[cfg(test)]
+mod archive_tests;
 mod attributes;
 #[cfg(test)]
 mod fuzz;
 mod layout;
+mod mirror;
+mod pack;
 mod receive;
 mod send;
 #[cfg(test)]
 mod tests;
+mod unpack;
 mod wire;
 
 use std::ffi::OsStr;
@@ -27,8 +34,11 @@ use rustix::fs::{self, AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
 use self::layout::{Layout, room_for, room_for_data};
+pub use self::mirror::Mirror;
+pub use self::pack::{END_OF_ARCHIVE, pack};
 pub use self::receive::receive;
 pub use self::send::{Pass, describe};
+pub use self::unpack::{Part, unpack};
 
 /// A hard link is sent and remembered with its whole path, so this bounds the memory for one. A deeper tree is an error.
 const MAX_DEPTH: usize = 256;
@@ -44,6 +54,14 @@ pub struct Error {
     action: &'static str,
     path: PathBuf,
     source: io::Error,
+}
+
+impl Error {
+    /// The kind of its cause.
+    #[must_use]
+    pub fn kind(&self) -> io::ErrorKind {
+        self.source.kind()
+    }
 }
 
 /// The room that the copy of a tree takes.

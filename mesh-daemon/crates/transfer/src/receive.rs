@@ -10,14 +10,14 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use mesh_base::tree::{self, Walk};
-use rustix::fs::{self, Advice, AtFlags, FallocateFlags, FileType, Mode, OFlags};
+use rustix::fs::{self, Advice, AtFlags, FallocateFlags, FileType, IFlags, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::attributes::Subject;
 use super::wire::{self, BLOCK, MAX_RUN, Name, Step, invalid};
 use super::{Error, MAX_DEPTH, enter, joined, open_regular, open_root};
 
-struct Receiver {
+pub(crate) struct Receiver {
     top: OwnedFd,
     walk: Walk,
     /// Whether the sender has left the top.
@@ -44,13 +44,30 @@ pub fn receive(root: &Path, from: &mut dyn Read) -> Result<(), Error> {
 }
 
 impl Receiver {
-    fn new(root: &Path) -> io::Result<Self> {
+    pub(crate) fn new(root: &Path) -> io::Result<Self> {
         let top = open_root(root)?;
         let walk = Walk::new(top.try_clone()?);
         Ok(Self { top, walk, is_done: false, file: None, path: Vec::new(), buffer: Vec::new() })
     }
 
-    fn take(&mut self, step: Step, from: &mut dyn Read) -> io::Result<()> {
+    /// The directory that it has entered last.
+    pub(crate) fn directory(&self) -> &OwnedFd {
+        self.walk.directory()
+    }
+
+    /// Lets the open file, which is empty, share all blocks of another.
+    pub(crate) fn clone_file(&self, original: &File) -> io::Result<()> {
+        let (file, ..) = self.file.as_ref().ok_or_else(|| invalid("no file is open"))?;
+        // Btrfs shares blocks only between files that agree on this flag, which databases are often given.
+        let wanted = fs::ioctl_getflags(original)? & IFlags::NOCOW;
+        let flags = fs::ioctl_getflags(file)?;
+        if flags & IFlags::NOCOW != wanted {
+            fs::ioctl_setflags(file, flags ^ IFlags::NOCOW)?;
+        }
+        Ok(fs::ioctl_ficlone(file, original)?)
+    }
+
+    pub(crate) fn take(&mut self, step: Step, from: &mut dyn Read) -> io::Result<()> {
         let depth = self.walk.names().count();
         if let Step::Enter(name)
         | Step::Remove(name)

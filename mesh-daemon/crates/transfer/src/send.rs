@@ -15,6 +15,7 @@ use rustix::io::Errno;
 
 use super::attributes::{Attributes, Subject};
 use super::layout::{Layout, PAGE, next_data};
+use super::receive::Receiver;
 use super::wire::{self, BLOCK, MAX_RUN, Name, Record, Shape, Signature, Step};
 use super::{Error, MAX_DEPTH, enter, joined, open_regular};
 
@@ -32,8 +33,16 @@ pub struct Pass<'a> {
     pub progress: &'a mut dyn FnMut(u64) -> io::Result<()>,
 }
 
+/// A receiver in this process, which takes the steps in place of [`Pass::out`].
+pub(crate) struct Local {
+    pub(crate) receiver: Receiver,
+    /// Whether its files share the blocks of the originals, which are then not read.
+    pub(crate) clones: bool,
+}
+
 struct Sender<'a> {
     pass: Pass<'a>,
+    local: Option<Local>,
     /// The next record of the last manifest, once it is read.
     next: Option<Record>,
     path: Vec<Name>,
@@ -65,10 +74,15 @@ impl Pass<'_> {
     /// # Errors
     /// The tree cannot be read, or a stream fails.
     pub fn send(self, root: &Path) -> Result<(), Error> {
+        self.run(root, None)
+    }
+
+    pub(crate) fn run(self, root: &Path, local: Option<Local>) -> Result<(), Error> {
+        let action = if local.is_some() { "copy" } else { "read" };
         let (path, linked, record, run) = (Vec::new(), HashMap::new(), Vec::new(), vec![0; MAX_RUN]);
-        let mut sender = Sender { pass: self, next: None, path, entered: 0, linked, record, run };
+        let mut sender = Sender { pass: self, local, next: None, path, entered: 0, linked, record, run };
         let sent = Walk::open(root).and_then(|walk| sender.tree(walk.sorted()));
-        sent.map_err(|source| Error { action: "read", path: joined(root, &sender.path), source })
+        sent.map_err(|source| Error { action, path: joined(root, &sender.path), source })
     }
 }
 
@@ -105,7 +119,7 @@ impl Sender<'_> {
         self.note(&Record::End)?;
         if level.is_changed || self.entered == self.path.len() {
             let attributes = Attributes::of(Subject::Open(directory.as_fd()), &fs::fstat(directory)?)?;
-            self.step(self.path.len(), &Step::Leave(attributes))?;
+            self.step(self.path.len(), Step::Leave(attributes))?;
             self.entered = self.path.len().saturating_sub(1);
         }
         Ok(())
@@ -145,12 +159,15 @@ impl Sender<'_> {
             (Content::Directory, _) => {
                 return Ok(Some(Level { is_known: is_kept, is_changed: !is_kept || signature.is_none() }));
             }
+            (Content::File(file), _) if self.local.as_ref().is_some_and(|local| local.clones) => {
+                self.cloned_file(name, &file, &stat, is_kept)
+            }
             (Content::File(file), _) => self.file(name, &file, &stat, is_kept),
             (Content::Other(attributes, target), _) => {
-                self.step(depth, &Step::Make { name, attributes, device: stat.st_rdev, target })
+                self.step(depth, Step::Make { name, attributes, device: stat.st_rdev, target })
             }
             (Content::Unchanged | Content::NewLink, Shape::Link(path)) if !is_kept => {
-                self.step(depth, &Step::Link(name, path))
+                self.step(depth, Step::Link(name, path))
             }
             (Content::Unchanged, Shape::File) => {
                 while let block @ Record::Block(..) = self.take()? {
@@ -199,10 +216,22 @@ impl Sender<'_> {
         Ok(Found { shape, stat, content })
     }
 
+    /// The manifest has no blocks of such a file.
+    fn cloned_file(&mut self, name: Name, file: &File, stat: &Stat, is_known: bool) -> io::Result<()> {
+        self.step(self.path.len() - 1, Step::Open { name, size: 0, is_new: !is_known })?;
+        self.local.iter().try_for_each(|local| local.receiver.clone_file(file))?;
+        if is_known {
+            self.take()?;
+        }
+        self.note(&Record::End)?;
+        self.emit(Step::Close(Attributes::of(Subject::Open(file.as_fd()), stat)?), &[])?;
+        (self.pass.progress)(stat.st_size.unsigned_abs())
+    }
+
     /// Sends the blocks whose hash differs.
     fn file(&mut self, name: Name, file: &File, stat: &Stat, is_known: bool) -> io::Result<()> {
         let (size, depth) = (u64::try_from(stat.st_size).unwrap_or(0), self.path.len() - 1);
-        self.step(depth, &Step::Open { name, size, is_new: !is_known })?;
+        self.step(depth, Step::Open { name, size, is_new: !is_known })?;
         let (layout, mut run, mut offset) = (Layout::of(stat), std::mem::take(&mut self.run), 0);
         let mut data_end = if layout == Layout::Sparse { 0 } else { size };
         while offset < size {
@@ -224,7 +253,7 @@ impl Sender<'_> {
             while self.take()? != Record::End {}
         }
         self.note(&Record::End)?;
-        wire::write(self.pass.out, &Step::Close(Attributes::of(Subject::Open(file.as_fd()), stat)?))
+        self.emit(Step::Close(Attributes::of(Subject::Open(file.as_fd()), stat)?), &[])
     }
 
     /// Sends a run of blocks, without those that the receiver has, and without the holes inside the others.
@@ -236,7 +265,7 @@ impl Sender<'_> {
             self.note(&Record::Block(number, hash))?;
             let known = if is_known { self.known_block(number)? } else { None };
             if known.is_some_and(|known| known != hash) && data.chunks(PAGE).any(is_hole) {
-                wire::write(self.pass.out, &Step::Punch(number))?;
+                self.emit(Step::Punch(number), &[])?;
             }
             for page in data.chunks(PAGE) {
                 let end = changed.end + page.len();
@@ -254,8 +283,15 @@ impl Sender<'_> {
         if part.is_empty() {
             return Ok(());
         }
-        wire::write(self.pass.out, &Step::Write { offset: offset + part.start as u64, len: part.len() })?;
-        self.pass.out.write_all(&bytes[part])
+        self.emit(Step::Write { offset: offset + part.start as u64, len: part.len() }, &bytes[part])
+    }
+
+    /// Gives the receiver a step, and the bytes that follow it.
+    fn emit(&mut self, step: Step, mut bytes: &[u8]) -> io::Result<()> {
+        match &mut self.local {
+            Some(local) => local.receiver.take(step, &mut bytes),
+            None => wire::write(self.pass.out, &step).and_then(|()| self.pass.out.write_all(bytes)),
+        }
     }
 
     /// The last hash of a block. The manifest's blocks before it have become holes.
@@ -263,7 +299,7 @@ impl Sender<'_> {
         while matches!(self.peek()?, Record::Block(number, _) if *number <= wanted) {
             match self.take()? {
                 Record::Block(number, hash) if number == wanted => return Ok(Some(hash)),
-                Record::Block(number, _) => wire::write(self.pass.out, &Step::Punch(number))?,
+                Record::Block(number, _) => self.emit(Step::Punch(number), &[])?,
                 Record::Entry(..) | Record::End => {}
             }
         }
@@ -281,16 +317,16 @@ impl Sender<'_> {
                 Record::End => open -= 1,
             }
         }
-        self.step(depth, &Step::Remove(name))
+        self.step(depth, Step::Remove(name))
     }
 
     /// Sends a step for the directory at this depth of the path. The receiver enters only directories in which something changes.
-    fn step(&mut self, depth: usize, step: &Step) -> io::Result<()> {
-        for name in self.path.iter().take(depth).skip(self.entered) {
-            wire::write(self.pass.out, &Step::Enter(name.clone()))?;
+    fn step(&mut self, depth: usize, step: Step) -> io::Result<()> {
+        for name in Vec::from_iter(self.path.iter().take(depth).skip(self.entered).cloned()) {
+            self.emit(Step::Enter(name), &[])?;
         }
         self.entered = depth;
-        wire::write(self.pass.out, step)
+        self.emit(step, &[])
     }
 
     /// The signature of a file, if any later change alters that.

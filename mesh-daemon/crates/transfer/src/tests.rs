@@ -37,6 +37,15 @@ fn paths(root: &Path) -> Vec<PathBuf> {
 
 /// All that a copy keeps, by path. A file with several names is known by the first.
 fn picture(root: &Path) -> BTreeMap<PathBuf, String> {
+    picture_with(root, |file| file.mtime_nsec())
+}
+
+/// All that an archive keeps.
+pub(super) fn picture_in_seconds(root: &Path) -> BTreeMap<PathBuf, String> {
+    picture_with(root, |_| 0)
+}
+
+fn picture_with(root: &Path, nanoseconds: fn(&fs::Metadata) -> i64) -> BTreeMap<PathBuf, String> {
     let mut first = BTreeMap::new();
     let entry = |path: PathBuf| {
         let (it, mut value) = (fs::symlink_metadata(&path).unwrap(), [0; 64]);
@@ -44,14 +53,14 @@ fn picture(root: &Path) -> BTreeMap<PathBuf, String> {
         let hash = it.is_file().then(|| blake3::hash(&fs::read(&path).unwrap()));
         let content = (hash, first.entry(it.ino()).or_insert(name.clone()).clone());
         let extended = rustix::fs::lgetxattr(&path, "user.a", &mut value[..]).map(|len| value[..len].to_vec());
-        let attributes = (it.mode(), it.uid(), it.gid(), it.mtime(), it.mtime_nsec());
+        let attributes = (it.mode(), it.uid(), it.gid(), it.mtime(), nanoseconds(&it));
         (name, format!("{attributes:?} {content:?} {extended:?} {:?}", fs::read_link(&path).ok()))
     };
     paths(root).into_iter().map(entry).collect()
 }
 
 /// Any change may fail, as when its name is taken.
-fn change(root: &Path, outside: &Path, random: &mut StdRng) {
+pub(super) fn change(root: &Path, outside: &Path, random: &mut StdRng) {
     let all = paths(root);
     let [one, other] = [(); 2].map(|()| all[random.random_range(0..all.len())].clone());
     let is_real = |path: &Path| !path.is_symlink();
@@ -213,5 +222,19 @@ fn no_steps_lead_the_receiver_out_of_its_tree() {
         let error = receive(root.path(), &mut &steps[..]).unwrap_err();
         assert_ne!(error.source.kind(), io::ErrorKind::UnexpectedEof, "{step:?} was taken");
         assert_eq!(picture(outside.path()), untouched);
+    }
+}
+
+#[test]
+fn a_mirror_is_exact_after_each_pass() {
+    for seed in 0..40 {
+        let ([from, folder, outside], mut random) =
+            ([(); 3].map(|()| tempfile::tempdir().unwrap()), StdRng::seed_from_u64(seed));
+        let mirror = Mirror::new(from.path(), folder.path()).unwrap();
+        for round in 0..5 {
+            (0..random.random_range(0..40)).for_each(|_| change(from.path(), outside.path(), &mut random));
+            mirror.update(None, &mut |_| Ok(())).unwrap();
+            assert_eq!(picture(&mirror.root()), picture(from.path()), "seed {seed}, round {round}");
+        }
     }
 }

@@ -76,6 +76,16 @@ impl TarEntry {
         })
     }
 
+    /// The PAX record `comment`, which programs that extract the archive ignore.
+    pub fn comment(&self) -> Option<&[u8]> {
+        self.records.get("comment").map(Vec::as_slice)
+    }
+
+    /// Whether it is a sparse file in one of GNU's PAX formats. The reader yields that as it is stored, which is not its content.
+    pub fn is_pax_sparse(&self) -> bool {
+        self.records.keys().any(|key| key.starts_with("GNU.sparse."))
+    }
+
     /// The names and values of the extended attributes.
     pub fn xattrs(&self) -> impl Iterator<Item = (&str, &[u8])> {
         self.records.iter().filter_map(|(key, value)| Some((key.strip_prefix("SCHILY.xattr.")?, value.as_slice())))
@@ -105,6 +115,20 @@ impl<R: Read> TarReader<R> {
     /// Returns the source, with what has not been read of it.
     pub fn into_inner(self) -> R {
         self.from
+    }
+
+    /// Passes over the zeros that the archive omits at this place of the content. Returns their number, and that of the stored bytes after
+    /// them, which is 0 at the end.
+    pub fn skip_hole(&mut self) -> (u64, u64) {
+        let mut skipped = 0;
+        while let Some(extent) = self.extents.front_mut() {
+            skipped += std::mem::take(&mut extent.hole);
+            if extent.data > 0 {
+                return (skipped, extent.data);
+            }
+            self.extents.pop_front();
+        }
+        (skipped, 0)
     }
 
     /// Advances to the next entry. None at the end of the archive.
