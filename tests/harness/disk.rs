@@ -16,12 +16,28 @@ const MAX_FREE_BYTES: u64 = 4 << 30;
 /// How soon freed space is taken again.
 const REFILL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Mounts a new ext4 from a sparse file beside the directory. Its loop device goes with the mount.
-pub(crate) fn mount_new(at: &Path, mib: u32) -> Result<()> {
-    let file = at.with_extension("ext4");
+/// The kind of a test's disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum FileSystem {
+    /// That of most rented hosts.
+    #[default]
+    Ext4,
+    /// It needs 300 MiB at least.
+    Xfs,
+    /// It needs 128 MiB at least.
+    Btrfs,
+}
+
+/// Mounts a new file system from a sparse file beside the directory. Its loop device goes with the mount.
+pub(crate) fn mount_new(at: &Path, mib: u32, kind: FileSystem) -> Result<()> {
+    let file = at.with_extension("disk");
     std::fs::create_dir_all(at)?;
     File::create(&file)?.set_len(u64::from(mib) << 20)?;
-    let script = r#"mkfs.ext4 -q -m 0 -E lazy_journal_init "$0" && mount -o loop,noinit_itable "$0" "$1""#;
+    let script = match kind {
+        FileSystem::Ext4 => r#"mkfs.ext4 -q -m 0 -E lazy_journal_init "$0" && mount -o loop,noinit_itable "$0" "$1""#,
+        FileSystem::Xfs => r#"mkfs.xfs -q "$0" && mount -o loop "$0" "$1""#,
+        FileSystem::Btrfs => r#"mkfs.btrfs -q "$0" && mount -o loop "$0" "$1""#,
+    };
     Cmd::new(None, ["sh".as_ref(), "-c".as_ref(), script.as_ref(), file.as_os_str(), at.as_os_str()]).run().map(drop)
 }
 

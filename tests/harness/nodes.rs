@@ -67,8 +67,10 @@ pub struct NodeOptions {
     pub arguments: Vec<String>,
     /// The size in MiB of a separate disk for its swarm state.
     pub disk: Option<u32>,
-    /// The size in MiB of a separate ext4 for all that it stores: swarm state, images, containers and volumes.
+    /// The size in MiB of a separate disk for all that it stores: swarm state, images, containers and volumes.
     pub root_disk: Option<u32>,
+    /// The file system of that disk.
+    pub root_file_system: crate::disk::FileSystem,
     /// Whether it has a wall clock of its own, which [`Node::set_clock`] moves.
     pub own_clock: bool,
     /// A certificate that its daemon trusts in place of the roots of this machine.
@@ -119,7 +121,7 @@ impl Nodes {
                 runs: runs(number),
             };
             if let Some(mib) = node.runs.root_disk {
-                crate::disk::mount_new(&node.root(), mib)?;
+                crate::disk::mount_new(&node.root(), mib, node.runs.root_file_system)?;
             }
             let is_ours = node.runs.engine.is_none() && node.runs.meshd.is_none();
             if is_ours {

@@ -18,7 +18,7 @@ use mesh_daemon::images::{Mirror, RegistryOptions, unpacker};
 use mesh_daemon::model::permission::Permissions;
 use mesh_daemon::node::{self, Remote};
 use mesh_daemon::runtime::MountedSocket;
-use mesh_daemon::runtime::oci::{SelinuxLabelling, container_fs, shim};
+use mesh_daemon::runtime::oci::{SelinuxLabelling, container_fs, freezer, shim};
 use mesh_daemon::{cli, config, malloc};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -202,6 +202,12 @@ enum Command {
         /// Request in JSON format.
         order: String,
     },
+    /// Freeze cgroups for a moment (internal).
+    #[command(hide = true)]
+    Pause {
+        /// Their directories.
+        groups: Vec<PathBuf>,
+    },
     /// Generate man pages, shell completions and a configuration file template.
     Pages {
         /// Output directory.
@@ -316,6 +322,9 @@ fn start(args: Args) -> Result<()> {
     if let Command::CopyFiles { order } = &args.command {
         return Ok(container_fs::run(order)?);
     }
+    if let Command::Pause { groups } = &args.command {
+        return Ok(freezer::run(groups)?);
+    }
     if let Command::Unpack { memory, request } = &args.command {
         malloc::limit_heap(*memory).context("limit the memory")?;
         return Ok(unpacker::run(request)?);
@@ -360,6 +369,7 @@ async fn run(args: Args) -> Result<()> {
         | Command::Hold { .. }
         | Command::CopyFiles { .. }
         | Command::Pages { .. }
+        | Command::Pause { .. }
         | Command::Shim { .. }
         | Command::Unpack { .. } => Ok(()),
     }

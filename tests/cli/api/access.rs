@@ -73,7 +73,8 @@ fn a_reader_sees_objects_and_labels_but_no_secret_text() {
         assert!(has_secret(&manager.get(path).body), "{path} shows nothing to redact");
         assert!(read.status == 200 && !has_secret(&read.body), "{path}: {}", read.body);
     }
-    for path in "/_ping /version /info /nodes /networks /secrets /images/json /metrics /containers/box/json".split(' ')
+    for path in
+        "/_ping /version /info /doctor /nodes /networks /secrets /images/json /metrics /containers/box/json".split(' ')
     {
         let read = ask(&socket, "GET", path, "");
         assert!(
@@ -95,7 +96,9 @@ fn a_reader_sees_objects_and_labels_but_no_secret_text() {
 fn a_reader_is_refused_whatever_gives_control_or_secrets() {
     let (manager, socket) = audited();
     fill(&manager);
-    let lines = "GET /swarm,GET /swarm/unlockkey,GET /swarm/backup,GET /mesh/audit,GET /doctor,GET /images/get,\
+    let lines = "GET /swarm,GET /swarm/unlockkey,GET /swarm/backup,GET /mesh/audit,GET /images/get,\
+        POST /mesh/services/web/run,POST /containers/a/forward,GET /mesh/stacks/a/logs,GET /mesh/stacks/a/revisions/1,\
+        GET /mesh/nodes/self/volumes/a/archive,PUT /mesh/nodes/self/volumes/a/archive,POST /mesh/notifications,\
         GET /images/a/b/get,GET /images/a/history,GET /containers/a/archive,GET /containers/a/export,\
         GET /containers/a/attach/ws,GET /containers/a/top,GET /containers/a/logs,GET /services/web/logs,\
         GET /distribution/a/json,GET /nosuch,POST /containers/a/exec,POST /containers/a/attach,POST /exec/a/start,\

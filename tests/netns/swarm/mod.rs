@@ -43,6 +43,7 @@ mod image_volumes;
 mod images;
 mod import;
 mod import_images;
+mod instants;
 mod intent;
 mod listen_addr;
 mod membership;
@@ -83,6 +84,7 @@ mod unmanaged;
 mod update;
 mod upgrade;
 mod verdicts;
+mod volume_archives;
 mod volume_moves;
 mod vpn;
 

@@ -142,6 +142,9 @@ const PACKAGES: &[(Purpose, &[Package])] = &[
             package("podman", "/usr/bin/podman", "tests build images with each builder"),
             package("chromium-driver", "/usr/bin/chromedriver", "tests drive the dashboard in Chromium"),
             package("e2fsprogs", "/usr/sbin/mkfs.ext4", "tests make disks for volumes, and disks to fill"),
+            package("xfsprogs", "/usr/sbin/mkfs.xfs", "tests export volumes from XFS"),
+            package("btrfs-progs", "/usr/sbin/mkfs.btrfs", "and from Btrfs"),
+            package("sqlite3", "/usr/bin/sqlite3", "a database that must recover from an export"),
         ],
     ),
     (

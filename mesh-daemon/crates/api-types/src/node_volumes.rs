@@ -58,3 +58,13 @@ pub enum MoveState {
     Moved,
     Failed,
 }
+
+/// Names the volumes that the writers of an exported one also write to, with spaces between them.
+pub const LEFT_OUT_HEADER: &str = "mesh-left-out";
+
+wire! {
+    /// `Replaced` is the volume that has the former files, if there were any. A mesh extension.
+    ImportedVolume {
+        replaced "Replaced"?: String,
+    }
+}

@@ -54,6 +54,7 @@ mod top;
 mod top_replicas;
 mod units;
 mod volume;
+mod volume_archive;
 mod volume_move;
 
 use std::process::ExitCode;

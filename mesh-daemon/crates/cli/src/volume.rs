@@ -9,7 +9,7 @@ use super::batch::{self, Batch};
 use super::client::{Client, escape, filter_pairs, filters};
 use super::columns::{Listing, Style, json, line, warn};
 use super::formatter::{ago, decimal};
-use super::volume_move;
+use super::{volume_archive, volume_move};
 use crate::types;
 
 /// The label of a volume whose name was generated.
@@ -41,6 +41,12 @@ pub(super) enum Command {
     /// The files are copied while the tasks run. Those then stop for as long as it takes to copy what has changed. The move goes on without
     /// this command, and the old copy stays under another name.
     Move(volume_move::Args),
+    /// Write one instant of a volume as a tar archive, while its service runs.
+    ///
+    /// The archive has what a power cut at that moment would have left. The service pauses for a second at most.
+    Export(volume_archive::ExportArgs),
+    /// Fill a volume that no container runs with from a tar archive, wholly or not at all.
+    Import(volume_archive::ImportArgs),
     /// Say on which node a replica has its data, whatever else is known.
     ///
     /// It copies nothing: the replica starts with what the node has under the names of its volumes.
@@ -95,6 +101,8 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
             looked
         }
         Command::Move(args) => volume_move::run(client, &args),
+        Command::Export(args) => volume_archive::export(client, &args),
+        Command::Import(args) => volume_archive::import(client, &args),
         Command::Choose { slot, node } => {
             let (service, number) = slot.rsplit_once('.').unwrap_or((&slot, "1"));
             let path = format!(

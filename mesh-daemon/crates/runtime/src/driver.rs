@@ -11,9 +11,9 @@ use mesh_model::kept_log::{KeptLog, LogAuthor, LogScope};
 use tokio::sync::watch;
 
 use crate::{
-    Attached, Container, ContainerId, Description, Details, Exec, ExecSession, Exit, FileStream, ForeignWriter, Health,
-    LogQuery, LogStream, LogUsage, NetworkOrder, PathStat, Probes, RuntimeError, RuntimeFuture, Size, Started, State,
-    Stats, Status, Volume, VolumeSpec, VolumeUsage,
+    Attached, Container, ContainerId, Description, Details, Exec, ExecSession, Exit, ExportRequest, Exported,
+    FileStream, ForeignWriter, Health, ImportRequest, LogQuery, LogStream, LogUsage, NetworkOrder, PathStat, Probes,
+    RuntimeError, RuntimeFuture, Size, Started, State, Stats, Status, Volume, VolumeSpec, VolumeUsage,
 };
 
 /// An implementation of all subjects. The daemon uses it through a [`Runtime`](crate::Runtime).
@@ -306,6 +306,16 @@ pub trait LocalVolumes: Containers {
     /// Removes an unused volume and returns the bytes freed.
     fn remove_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, u64> {
         Box::pin(std::future::ready(Err(RuntimeError::NoVolume { name: name.to_owned() })))
+    }
+
+    /// Streams what a power cut would leave of some volumes now. Their writers pause for a second at most.
+    fn export_volumes(&self, _: ExportRequest) -> RuntimeFuture<'_, Exported> {
+        unsupported(self, "exporting volumes")
+    }
+
+    /// Fills a volume that no container runs with, wholly or not at all. Returns the volume that has its former files.
+    fn import_volume(&self, _: ImportRequest, _: FileStream) -> RuntimeFuture<'_, Option<String>> {
+        unsupported(self, "importing volumes")
     }
 
     /// Has the anonymous volumes of a standalone container removed with it, unless another container mounts them.

@@ -53,6 +53,9 @@ pub enum RuntimeError {
         /// A container that uses the volume.
         by: ContainerId,
     },
+    /// A volume cannot be exported or imported.
+    #[error(transparent)]
+    Archive(#[from] crate::ArchiveError),
     /// The spec is invalid.
     #[error("{field}: {why}")]
     Spec {

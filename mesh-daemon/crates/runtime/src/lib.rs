@@ -31,6 +31,7 @@ pub mod oci;
 mod secret_files;
 mod stats;
 mod stop_signal;
+mod volume_archive;
 pub mod volume_marks;
 
 use std::path::PathBuf;
@@ -55,6 +56,7 @@ pub use events::{ContainerAction, ImageAction, Runtime, RuntimeEvent};
 pub use mesh_images::FileStream;
 pub use mesh_images::pull_policy::PullPolicy;
 pub use stats::{CpuDetails, DiskCounter, LinkCounters, Stats};
+pub use volume_archive::{ArchiveError, ExportRequest, Exported, ImportRequest};
 
 /// The boxed future of a runtime operation.
 pub type RuntimeFuture<'a, T> = BoxFuture<'a, Result<T, RuntimeError>>;

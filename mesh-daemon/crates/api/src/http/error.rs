@@ -122,7 +122,9 @@ pub fn runtime_error(error: &RuntimeError) -> Error {
     let status = match error {
         RuntimeError::Unknown { id } => return Error::NoContainer(id.to_string()),
         RuntimeError::NoFile { .. } | RuntimeError::NoVolume { .. } => StatusCode::NOT_FOUND,
-        RuntimeError::State { .. } | RuntimeError::VolumeInUse { .. } => StatusCode::CONFLICT,
+        RuntimeError::State { .. } | RuntimeError::VolumeInUse { .. } | RuntimeError::Archive(_) => {
+            StatusCode::CONFLICT
+        }
         RuntimeError::Spec { .. } => StatusCode::BAD_REQUEST,
         RuntimeError::Unsupported { .. } | RuntimeError::NeedsEngine { .. } => StatusCode::NOT_IMPLEMENTED,
         RuntimeError::Image(error) => status_of_image(error),

@@ -10,5 +10,6 @@ pub(crate) mod stale;
 pub(crate) mod stdcopy;
 pub(crate) mod time;
 pub(crate) mod unsupported;
+pub(crate) mod upload;
 pub(crate) mod uri;
 pub(crate) mod version;

@@ -1,23 +1,10 @@
 //! Refusals of the Docker endpoints and options that only a Docker Engine serves. With an engine these requests are
 //! proxied and do not arrive here.
 
-use std::time::Duration;
-
-use axum::body::Body;
 use axum::http::{Method, StatusCode};
-use http_body_util::BodyExt as _;
 use mesh_runtime::ENGINE_HINT;
 
 use super::error::Error;
-
-/// How long an upload is read before it is refused.
-const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Reads and drops the body of a refused request. A client that is still writing reports a broken pipe instead of the refusal.
-pub(crate) async fn discard(mut body: Body) {
-    let read = async { while let Some(Ok(_)) = body.frame().await {} };
-    let _elapsed = tokio::time::timeout(DISCARD_TIMEOUT, read).await;
-}
 
 /// A 501 error for an operation of the engine, such as "build images".
 pub(crate) fn needs_engine(operation: &str) -> Error {

@@ -20,7 +20,7 @@ use crate::local::{containers, engine, images, volumes};
 use crate::status::{auth, doctor, events, explain, flows, metrics, system, usage};
 use crate::swarm::{
     backup, deployments, firewall, floating, membership, networks, node_volumes, nodes, notifications, pushed_images,
-    revisions, runs, secrets_configs, services, sites, tasks, volume_moves,
+    revisions, runs, secrets_configs, services, sites, tasks, volume_archives, volume_moves,
 };
 use crate::{Api, ApiContext, LocalNodeState, audit, import, logs};
 
@@ -88,6 +88,7 @@ fn swarm_routes() -> Router<Arc<ApiContext>> {
         .route("/mesh/volume-moves/{id}/cancel", post(volume_moves::cancel))
         .route("/mesh/services/{id}/choose-volumes", post(volume_moves::choose))
         .route("/mesh/nodes/{id}/volumes/{name}", delete(node_volumes::remove))
+        .route("/mesh/nodes/{id}/volumes/{name}/archive", get(volume_archives::export).put(volume_archives::import))
         .route(
             "/mesh/firewall",
             get(|api| firewall::list(api, Ingress)).post(|api, body| firewall::change(api, body, Ingress)),
@@ -230,6 +231,7 @@ pub(crate) async fn answer_manager(api: &Api, mut request: Request<Body>) -> Res
         Ok(()) if request.method() == Method::DELETE && request.uri().path().starts_with("/volumes/") => {
             handle_locally(api, request).await
         }
+        Ok(()) if volume_archives::is_of_own_archive(request.uri().path()) => handle_locally(api, request).await,
         Ok(()) if images::is_inspection(&request) => handle_locally(api, request).await,
         Ok(()) if request.uri().path().starts_with(import::host::OWN_PATH) => handle_locally(api, request).await,
         Ok(()) => Error::NoPage.into_response(),
@@ -255,7 +257,7 @@ async fn handle_locally(api: &Api, mut request: Request<Body>) -> Response<Body>
     if let Some(error) = crate::http::unsupported::endpoint(request.method(), request.uri().path())
         .or_else(|| shape::check_platform(&request).err())
     {
-        crate::http::unsupported::discard(request.into_body()).await;
+        crate::http::upload::discard(request.into_body()).await;
         return error.into_response();
     }
     if let Err(error) = crate::http::body::buffer(request.body_mut()).await {

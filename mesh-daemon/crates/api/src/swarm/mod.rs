@@ -18,4 +18,5 @@ pub(crate) mod secrets_configs;
 pub(crate) mod services;
 pub(crate) mod sites;
 pub(crate) mod tasks;
+pub(crate) mod volume_archives;
 pub(crate) mod volume_moves;

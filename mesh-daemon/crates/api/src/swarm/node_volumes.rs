@@ -174,7 +174,7 @@ pub(crate) async fn remove(
 }
 
 /// The id of a node that can be asked, or None for this node.
-fn other_node(api: &ApiContext, node: &Node) -> Result<Option<NodeId>, Error> {
+pub(super) fn other_node(api: &ApiContext, node: &Node) -> Result<Option<NodeId>, Error> {
     match node.status.state {
         _ if api.node.local().node_id == Some(node.id) => Ok(None),
         NodeState::Down => Err(Error::unavailable("the node is down")),

@@ -55,7 +55,7 @@ impl Hierarchies {
     }
 
     /// The directory of a group for a controller.
-    fn directory(&self, controller: &str, group: &str) -> Option<PathBuf> {
+    pub(super) fn directory(&self, controller: &str, group: &str) -> Option<PathBuf> {
         let mount = self.controllers.get(controller).or(self.unified.as_ref())?;
         Some(mount.join(group.trim_start_matches('/')))
     }

@@ -222,7 +222,7 @@ impl ContainerAccess for OciRuntime {
             let Phase::Is(State::Running { .. }) = directory.phase()? else {
                 return Err(RuntimeError::State { id: id.clone(), why: "is not running" });
             };
-            self.0.exec(id, &exec)?.start(exec.stdin, exec.tty).await
+            self.0.exec(id, &exec).await?.start(exec.stdin, exec.tty).await
         })
     }
 
@@ -350,6 +350,14 @@ impl LocalVolumes for OciRuntime {
     fn remove_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, u64> {
         let (inner, name) = (Arc::clone(&self.0), name.to_owned());
         Box::pin(blocking(move || inner.volumes.discard(&name, &inner.directories()?)))
+    }
+
+    fn export_volumes(&self, request: crate::ExportRequest) -> RuntimeFuture<'_, crate::Exported> {
+        Box::pin(self.0.export_volumes(request))
+    }
+
+    fn import_volume(&self, request: crate::ImportRequest, archive: FileStream) -> RuntimeFuture<'_, Option<String>> {
+        Box::pin(self.0.import_volume(request, archive))
     }
 
     fn release_volumes(&self, id: &ContainerId) {

@@ -26,6 +26,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
 
 use super::exec_files::ExecFiles;
+use super::gates::Subject;
 use super::runtime_cli::{RuntimeCli, code_of, error_message, is_node_fault};
 use super::terminal::{console_socket, terminal_of, window};
 use super::{Inner, bundle, details, rootfs, state_dir};
@@ -60,8 +61,9 @@ pub(super) struct Ready {
 }
 
 impl Inner {
-    /// Prepares an exec, based on the container's own process spec.
-    pub(super) fn exec(&self, id: &ContainerId, exec: &Exec) -> Result<Ready, RuntimeError> {
+    /// Prepares an exec, based on the container's own process spec. No pause begins until it has started.
+    pub(super) async fn exec(&self, id: &ContainerId, exec: &Exec) -> Result<Ready, RuntimeError> {
+        let passage = self.gates.pass([Subject::Container(id.clone())]).await;
         let (directory, _) = self.record(id)?;
         let configuration: Value = state_dir::read(&directory.configuration())?.unwrap_or_default();
         let (accounts, spec) = (rootfs::accounts(&directory)?, details::spec(&directory));
@@ -69,12 +71,42 @@ impl Inner {
         let number = self.execs.fetch_add(1, Ordering::Relaxed);
         let files = ExecFiles::create(&self.control.state, number)?;
         state_dir::write_volatile(&files.process(), &process)?;
+        let (process, pid, begun) = (files.process(), files.pid(), tokio::time::Instant::now());
+        self.spawn(async move {
+            while process.exists() && !pid.exists() && begun.elapsed() < START_TIMEOUT {
+                tokio::time::sleep(START_POLL_INTERVAL).await;
+            }
+            drop(passage);
+        });
         Ok(Ready { control: self.control.clone(), id: id.clone(), files, number, shim: self.options.shim.clone() })
     }
 }
 
-/// Runs a health probe and returns its exit code and output. An error means that the node could not run it.
-pub(super) async fn probe(ready: Result<Ready, RuntimeError>, limit: Duration) -> Result<(i32, String), RuntimeError> {
+/// Runs a health probe and returns its exit code and output. An error means that the node could not run it. One that a pause may have
+/// failed is repeated.
+pub(super) async fn probe(
+    runtime: &std::sync::Weak<Inner>,
+    id: &ContainerId,
+    command: &Exec,
+    limit: Duration,
+) -> Result<(i32, String), RuntimeError> {
+    let once = async || {
+        let inner = runtime.upgrade().ok_or(RuntimeError::Thread)?;
+        let ready = inner.exec(id, command).await;
+        let gate = inner.gates.of(Subject::Container(id.clone()));
+        // The runtime owns this task.
+        drop(inner);
+        let closings = gate.closings();
+        let probed = run_probe(ready, limit).await?;
+        Ok::<_, RuntimeError>((probed, gate.closings() != closings))
+    };
+    match once().await? {
+        ((code, _), was_paused) if code != 0 && was_paused => Ok(once().await?.0),
+        (probed, _) => Ok(probed),
+    }
+}
+
+async fn run_probe(ready: Result<Ready, RuntimeError>, limit: Duration) -> Result<(i32, String), RuntimeError> {
     let probed = match ready {
         Ok(ready) => ready.probe(limit).await,
         Err(error) => Err(error),

@@ -412,13 +412,10 @@ impl Inner {
         let command = Exec { command: check.command.clone(), ..Exec::default() };
         let (limit, clock) = (check.timeout, self.clock);
         let probe = move || {
-            let (ready, directory) = (weak.upgrade().map(|inner| inner.exec(&id, &command)), directory.clone());
+            let (weak, id, command, directory) = (weak.clone(), id.clone(), command.clone(), directory.clone());
             async move {
                 let begun = clock();
-                let probed = match ready {
-                    Some(ready) => exec::probe(ready, limit).await.map_err(|error| mesh_base::report::chain(&error)),
-                    None => Err("the daemon is shutting down".to_owned()),
-                };
+                let probed = exec::probe(&weak, &id, &command, limit).await.map_err(|error| chain(&error));
                 if !matches!(probed, Ok((0, _))) && has_exited(&directory) {
                     // The exit has failed the probe. The shim may take long to unmount before it reports that.
                     std::future::pending::<()>().await;

@@ -3,6 +3,7 @@
 //! Each container is a directory: `state_dir` defines its files, `rootfs` and `mounting` its mounts, `bundle` its `config.json`. A
 //! [`shim`] supervises it and outlives the daemon. Networking is up to the caller: a container joins an existing namespace.
 
+mod archives;
 mod attach;
 mod attach_protocol;
 mod bundle;
@@ -20,8 +21,10 @@ mod exec;
 mod exec_files;
 mod exit_cache;
 mod file_cache;
+pub mod freezer;
 #[cfg(test)]
 mod fuzz;
+mod gates;
 mod inheritance;
 mod init;
 mod leftovers;
@@ -94,6 +97,8 @@ struct Inner {
     released: ReleasedVolumes,
     pending_files: PendingFiles,
     locker: Locker,
+    gates: gates::Gates,
+    archives: archives::Shared,
     attach_sockets: AttachSockets,
     log_readers: LogReaders,
     log_usage: watch::Sender<LogUsage>,
@@ -154,6 +159,8 @@ impl OciRuntime {
             released: ReleasedVolumes::default(),
             pending_files: PendingFiles::default(),
             locker: Locker::default(),
+            gates: gates::Gates::default(),
+            archives: archives::Shared::default(),
             attach_sockets: AttachSockets::default(),
             log_readers: LogReaders::default(),
             log_usage: watch::Sender::default(),
@@ -167,6 +174,7 @@ impl OciRuntime {
             clock,
             options,
         }));
+        runtime.0.clean_up_archives()?;
         runtime.0.adopt().await?;
         docker_layout::link_all(&runtime.0.options.root, &runtime.0.directories()?);
         runtime.0.spawn(logs::enforce_node_limit(Arc::downgrade(&runtime.0)));

@@ -10,6 +10,7 @@ use mesh_base::report::chain;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::process::{ChildStdout, Command};
 
+use super::gates::Subject;
 use super::leftovers::{KILL_TIMEOUT, kill_start};
 use super::shim::{MOUNTED, STARTED};
 use super::state_dir::{self, Phase, Record, StateDir};
@@ -43,7 +44,7 @@ impl Inner {
             (self.follow_start(&directory).await, None)
         } else {
             let starting = directory.lock_for_start()?;
-            (self.launch(&directory, id).await, Some(starting))
+            (self.launch(&directory, &record).await, Some(starting))
         };
         if let Err(error) = result {
             let exit = Exit {
@@ -85,13 +86,17 @@ impl Inner {
     }
 
     /// Mounts the container's files, spawns its shim, and waits for that to report.
-    async fn launch(&self, directory: &StateDir, id: &ContainerId) -> Result<(), RuntimeError> {
+    async fn launch(&self, directory: &StateDir, record: &Record) -> Result<(), RuntimeError> {
+        let id = &record.id;
         let files = self.pending_files.take(id);
         let files = files.ok_or_else(|| RuntimeError::State { id: id.clone(), why: "must be prepared again" })?;
         blocking(move || files.mount()).await?;
+        let passage = self.gates.pass(record.mounted.iter().cloned().map(Subject::Volume)).await;
         // A durable rename: a started container must not look new after a power loss.
         atomic_file::put(&directory.path.join("order.json"), &directory.shim())
             .map_err(RuntimeError::file("rename to", &directory.shim()))?;
+        // From here on, an export sees that the container is starting.
+        drop(passage);
         let Some(status) = self.spawn_shim(directory, id)? else { return Err(RuntimeError::Thread) };
         let mut lines = BufReader::new(status.take(64 << 10)).lines();
         let mut next = async |act, limit: Duration| {

@@ -45,6 +45,8 @@ pub(super) struct Volumes {
 /// Marks an anonymous volume that a container has inherited, or mounted by name. Only then does a removal search all containers for
 /// its users.
 const SHARED: &str = "shared";
+/// Has the files of exports and imports, on the file system of the volumes. No volume can have this name.
+pub(super) const SCRATCH: &str = ".scratch";
 /// Length of a generated volume name.
 const GENERATED_NAME_LEN: usize = 64;
 /// The file with a volume's [`VolumeSpec`], unless that is empty.
@@ -247,7 +249,7 @@ impl Volumes {
                 spec: state_dir::read_if_valid(&entry.path().join(SPEC)).unwrap_or_default(),
             }
         };
-        let mut all: Vec<_> = entries.flatten().map(volume).collect();
+        let mut all: Vec<_> = entries.flatten().filter(|entry| entry.file_name() != SCRATCH).map(volume).collect();
         all.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(all)
     }

@@ -1,14 +1,11 @@
 //! `/containers/ID/archive`: copies files from and to a container, for `docker cp`.
 
-use std::io;
 use std::path::{Path as FilePath, PathBuf};
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{Path, State as AxumState};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
-use futures_util::{StreamExt as _, stream};
 use jiff::Timestamp;
 use mesh_runtime::{FileStream, PathStat};
 use serde_json::json;
@@ -16,13 +13,11 @@ use serde_json::json;
 use super::{Api, find};
 use crate::http::error::Error;
 use crate::http::query::Params;
+use crate::http::upload;
 use crate::{ApiContext, runtime_error, types};
 
 /// Maximum size of an uploaded archive.
 const MAX_BYTES: u64 = 32 << 30;
-
-/// An upload is aborted after this long without data.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// File types of `st_mode` and their bits in Go's `os.FileMode`, which clients expect.
 const KINDS: [(u32, u32); 7] = [
@@ -70,7 +65,7 @@ pub(crate) async fn write(
     let container = find(&api, &name).await?;
     let as_user = params.flag("copyUIDGID");
     api.runtime()
-        .write_files(&container.id, &path, bounded(body), as_user)
+        .write_files(&container.id, &path, upload::stream(&api.tasks, body, MAX_BYTES), as_user)
         .await
         .map_err(|error| runtime_error(&error))?;
     Ok(StatusCode::OK)
@@ -81,24 +76,6 @@ fn path(params: &Params) -> Result<PathBuf, Error> {
         Some(path) => Ok(FilePath::new("/").join(path)),
         None => Err(Error::bad("bad parameter: path cannot be empty")),
     }
-}
-
-/// Streams the request body, enforcing the idle timeout and the size limit.
-fn bounded(body: Body) -> FileStream {
-    let next = |(mut chunks, bytes): (axum::body::BodyDataStream, u64)| async move {
-        let chunk = match tokio::time::timeout(IDLE_TIMEOUT, chunks.next()).await {
-            Err(_) => Err(io::Error::other(format!("archive upload timed out: no data for {IDLE_TIMEOUT:?}"))),
-            Ok(None) => return None,
-            Ok(Some(chunk)) => chunk.map_err(io::Error::other),
-        };
-        let bytes = bytes + chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
-        let chunk = match bytes {
-            0..=MAX_BYTES => chunk,
-            _ => Err(io::Error::other(format!("the archive is larger than {} GiB", MAX_BYTES >> 30))),
-        };
-        Some((chunk, (chunks, bytes)))
-    };
-    stream::unfold((body.into_data_stream(), 0), next).boxed()
 }
 
 /// Puts the metadata in a header, because the body carries the archive.

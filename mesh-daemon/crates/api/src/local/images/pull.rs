@@ -24,7 +24,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(12);
 
 pub(crate) async fn pull(State(api): Api, params: Params, headers: HeaderMap, body: Body) -> Result<Response, Error> {
     let Some(from) = params.get("fromImage") else {
-        crate::http::unsupported::discard(body).await;
+        crate::http::upload::discard(body).await;
         return Err(crate::http::unsupported::needs_engine("import images"));
     };
     let name = match params.get("tag") {

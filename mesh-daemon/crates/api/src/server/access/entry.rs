@@ -26,6 +26,7 @@ const PARAMETERS: &[&str] = &[
     "port",
     "signal",
     "force",
+    "replace",
     "rollback",
     "rotateWorkerToken",
     "rotateManagerToken",

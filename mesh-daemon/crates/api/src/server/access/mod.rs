@@ -21,7 +21,7 @@ use self::routes::{Route, Rule};
 use super::router;
 use crate::ApiContext;
 use crate::http::error::Error;
-use crate::http::{body, unsupported, version};
+use crate::http::{body, upload, version};
 use crate::local::remote_containers::{self, ProxyTarget};
 
 pub use self::caller::Access;
@@ -75,7 +75,7 @@ pub(crate) async fn answer<F: Future<Output = Response<Body>>>(
                 PendingEntry::new(api, caller, &route, request.uri()).refused();
                 let hint = if route.rule == Rule::Logs { " unless meshd has --read-only-logs" } else { "" };
                 let message = format!("this API is read-only: {} {path} is not allowed{hint}", request.method());
-                unsupported::discard(request.into_body()).await;
+                upload::discard(request.into_body()).await;
                 Err(Error::Refused { status: StatusCode::FORBIDDEN, message })
             }
         }

@@ -192,6 +192,8 @@ const ROUTES: &[(&str, &str, Rule)] = &[
     ("POST /mesh/volume-moves/*/cancel", "volume.cancel-move", Audited),
     ("POST /mesh/services/*/choose-volumes", "volume.choose", Audited),
     ("DELETE /mesh/nodes/*/volumes/*", "volume.remove", Audited),
+    ("GET /mesh/nodes/*/volumes/*/archive", "volume.export", Audited),
+    ("PUT /mesh/nodes/*/volumes/*/archive", "volume.import", Audited),
     // The settings of a plugin may hold credentials.
     ("GET /plugins", "plugin.list", Closed),
     ("GET /plugins/**", "plugin.inspect", Closed),
