@@ -354,7 +354,7 @@ impl api::Peers for FakeCluster {
             let all = self.output.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
             let wanted = |line: &LogLine| match line.output {
                 Output::Stdout => options.stdout,
-                Output::Stderr => options.stderr,
+                Output::Stderr | Output::Notice => options.stderr,
             };
             let mut lines: Vec<_> =
                 all.into_iter().filter(wanted).filter(|line| Some(line.at) >= options.since).collect();

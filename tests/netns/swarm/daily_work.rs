@@ -69,6 +69,7 @@ fn follow(nodes: &Nodes, laptop: &Workstation, step: &Step) -> Result<Option<Pro
         let output = laptop.shell(step.line)?.attempt()?;
         let is_refused = step.line.contains("--check") || step.shown.iter().any(|line| line.starts_with("Error"));
         let text = output.stdout + &output.stderr;
+        ensure!(!text.contains("rpc error"), "{text}");
         ensure!(output.status.success() != is_refused && step.is_shown_in(&text), "{}:\n{text}", output.status);
         Ok(true)
     };
@@ -125,7 +126,7 @@ fn echoed(nodes: &Nodes, bytes: &[u8]) -> Result<Vec<u8>> {
 #[test]
 fn streams_and_files_arrive_whole_and_logs_outlast_their_tasks() {
     let _turn = turn();
-    let nodes = swarm(2, 1);
+    let mut nodes = swarm(2, 1);
     let laptop = laptop(&nodes).unwrap();
     let shell = |line: &str| laptop.shell(line).unwrap().run().unwrap().stdout;
     let file = format!(
@@ -155,8 +156,18 @@ fn streams_and_files_arrive_whole_and_logs_outlast_their_tasks() {
         "meshctl cp './a tree' shop_echo:/data && meshctl cp 'shop_echo:/data/a tree' back && diff -r --no-dereference 'a tree' back",
     );
     assert_eq!(shell("meshctl exec shop_echo sh -c 'stat -c %u /data/*'"), "7\n");
+    let cut = "tar -c 'a tree/ä: b' | head -c 1000000 | meshctl cp - shop_echo:/data";
+    assert!(laptop.shell(cut).unwrap().run().is_err());
+    shell("meshctl cp 'shop_echo:/data/a tree' again && diff -r --no-dereference back again");
     let missing = laptop.shell("meshctl cp shop_echo:/absent .").unwrap().attempt().unwrap();
     assert!(!missing.status.success() && missing.stderr.contains("has no /absent"), "{}", missing.stderr);
+
+    // The signal goes to the whole process group, and so to ssh too.
+    let mut command =
+        laptop.shell("exec meshctl run --entrypoint sh shop_echo -c 'echo up; sleep 99'").unwrap().spawn().unwrap();
+    command.wait_line("up", LINE_TIMEOUT).unwrap();
+    assert_eq!(command.terminate(LINE_TIMEOUT).unwrap().status.code(), Some(143));
+    assert_eq!(nodes.docker(1, &["ps", "-q"]).unwrap().lines().count(), 1, "the command runs on");
 
     let following = laptop.command("meshctl stack logs --follow --grep ^born shop").unwrap().spawn().unwrap();
     shell("meshctl service restart shop_echo");
@@ -170,6 +181,11 @@ fn streams_and_files_arrive_whole_and_logs_outlast_their_tasks() {
     let count = |options: &str| shell(&format!("meshctl stack logs {options} shop")).lines().count();
     let (since, until) = (format!("--since {between}"), format!("--until {between}"));
     assert_eq!(["", "--grep born", &since, &until].map(count), [6, 3, 2, 4]);
+    nodes.nodes[1].kill().unwrap();
+    let search = laptop.shell("meshctl stack logs --grep absent shop").unwrap().attempt().unwrap();
+    assert!(!search.status.success() && search.stderr.contains("node node2 does not answer"), "{}", search.stderr);
+    nodes.nodes[1].start().unwrap();
+    super::until_ready(&nodes, 2);
     shell("meshctl stack rm shop");
     nodes.until("its containers are gone", |nodes| Ok(nodes.docker(1, &["ps", "-aq"])?.is_empty())).unwrap();
     assert_eq!(shell("meshctl service logs --grep born shop_echo").lines().count(), 3);

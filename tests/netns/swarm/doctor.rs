@@ -64,7 +64,10 @@ fn each_thing_that_is_broken_between_nodes_is_named_with_what_to_do() {
     let (findings, good) = doctor(&nodes, 0);
     assert!(!good);
     assert_found(&findings, "node3", "node", "down");
-    assert_found(&findings, "node1", "7946/tcp", &format!("{}:7946", nodes.nodes[2].host.ip4));
+    assert!(
+        findings.iter().all(|it| it["check"] != "7946/tcp" || it["level"] == "ok"),
+        "a dead host is one finding: {findings:#?}"
+    );
     assert_found(&findings, "node1", "path mtu", "packets of 1500 bytes do not arrive from node2");
 
     let (findings, good) = doctor(&nodes, 2);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use futures_util::{FutureExt as _, TryFutureExt as _};
 use hyper::Method;
 use mesh_model::one_off::{LEASE_TIMEOUT, RENEWAL_INTERVAL};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -15,6 +16,8 @@ use crate::types;
 
 /// A container whose output has ended has exited within this time.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// A further signal ends meshctl only after this time, because `timeout` sends two at once.
+const REMOVAL_PATIENCE: Duration = Duration::from_secs(3);
 /// A shell adds this to the number of the signal that has ended a program.
 const SIGNALLED: u8 = 128;
 
@@ -65,13 +68,16 @@ pub(super) fn run(client: &Client, args: Args) -> Result<()> {
     let path = format!("/mesh/runs/{}", created.id);
     client.block_on(async {
         let outcome = tokio::select! {
-            outcome = attend(client, &path, created, streams) => outcome,
+            biased;
             exit = signals.next() => Err(exit.into()),
+            outcome = attend(client, &path, created, streams) => outcome,
         };
         // If this fails or is interrupted, the lease ends the container.
+        let remove = || client.request(Method::DELETE, &path);
         tokio::select! {
-            _ = client.request(Method::DELETE, &path) => {}
-            _ = signals.next() => {}
+            // The same signal may have ended ssh under the first request.
+            _ = remove().or_else(|_| remove()) => {}
+            _ = tokio::time::sleep(REMOVAL_PATIENCE).then(|()| signals.next()) => {}
         }
         outcome
     })

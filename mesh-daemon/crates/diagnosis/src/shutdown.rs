@@ -30,7 +30,10 @@ pub fn judge(view: &Tables, node: &Node, has_vote: impl Fn(&Node) -> bool) -> Sh
     }
     let own = view.tasks().by_key(Key::Node(node.id));
     let containers = own.filter(|task| task.service_id.is_none() && task.status.state == TaskState::Running);
-    verdict.stops.extend(containers.map(|task| format!("container {} stops: it belongs to no service", task.name())));
+    verdict.stops.extend(containers.map(|task| {
+        let why = if task.one_off.is_some() { "it is a command of `meshctl run`" } else { "it belongs to no service" };
+        format!("container {} stops: {why}", task.name())
+    }));
     let moves = registry.open_moves().filter(|open| open.from == node.id || open.to == Some(node.id));
     verdict.stops.extend(moves.map(|open| format!("the move of volume {} cannot end", open.volumes.join(", "))));
     verdict

@@ -53,6 +53,8 @@ pub enum Output {
     Stdout,
     /// Standard error.
     Stderr,
+    /// A manager's own words about lines that are missing. No node sends them.
+    Notice,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -25,6 +25,7 @@ pub(crate) fn frame(output: Output, payload: &[u8]) -> Bytes {
     framed.put_u8(match output {
         Output::Stdout => 1,
         Output::Stderr => 2,
+        Output::Notice => 3,
     });
     framed.put_bytes(0, 3);
     framed.put_u32(u32::try_from(payload.len()).unwrap_or(u32::MAX));

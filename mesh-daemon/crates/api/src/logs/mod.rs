@@ -17,9 +17,11 @@ use mesh_control::find;
 use mesh_model::id::TaskId;
 use mesh_model::kept_log::{LogAuthor, LogScope};
 use mesh_model::meta::Annotations;
+use mesh_model::node::NodeState;
 use mesh_model::service::{STACK_LABEL, Service};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
+use mesh_requests::logs::Output;
 use mesh_store::{AnyObject, Event, Key, Tables, View, Watch, WatchEvent};
 
 use self::merge::{Merge, Source};
@@ -91,6 +93,18 @@ fn services<'a>(view: &'a Tables, scope: &'a LogScope) -> impl Iterator<Item = &
     })
 }
 
+/// Names the nodes that cannot be asked for their kept logs.
+fn absent_nodes(view: &Tables, at: Timestamp) -> Option<LogLine> {
+    let mut absent = view.nodes().iter().filter(|node| node.status.state != NodeState::Ready);
+    let name = absent.next()?.name_or_id();
+    let who = match absent.count() {
+        0 => format!("node {name} does"),
+        more => format!("node {name} and {more} more do"),
+    };
+    let text = format!("lines of removed tasks may be missing: {who} not answer\n");
+    Some(LogLine { at, output: Output::Notice, bytes: text.into() })
+}
+
 /// The tasks that have come far enough to have a container.
 fn stored_logs(view: &Tables, scope: &LogScope) -> Vec<TaskLog> {
     let tasks = services(view, scope).flat_map(|service| view.tasks().by_key(Key::Service(service.id)));
@@ -104,7 +118,7 @@ struct LogRequest {
     options: LogOptions,
     details: bool,
     timestamps: bool,
-    /// Whether the client takes the logs of tasks that the store has forgotten.
+    /// Whether the client takes the logs of tasks that the store has forgotten, and notices.
     has_kept: bool,
 }
 
@@ -119,12 +133,14 @@ impl LogRequest {
         let (view, watch) = api.store()?.watch();
         let (mut logs, exists) = (stored_logs(&view, &scope), services(&view, &scope).next().is_some());
         let mut known = BTreeSet::from_iter(logs.iter().map(|log| log.task));
+        let mut streams = Merge::default();
         // `tail` counts for each task, and would bring the ends of hundreds.
         if self.has_kept && (self.options.tail.is_none() || !exists) {
             let kept = api.nodes().all_kept_logs(&view, &scope).await;
             if kept.is_empty() && !exists {
                 return Ok(None);
             }
+            streams.add(stream::iter(absent_nodes(&view, api.node.now()).map(Some)).boxed());
             let LogOptions { since, until, .. } = self.options;
             let kept = kept.into_iter().filter(|(_, log)| {
                 since.is_none_or(|since| since.duration_since(log.ended_at) < FILE_TIME_ERROR)
@@ -134,7 +150,6 @@ impl LogRequest {
                 kept.filter(|(_, log)| known.insert(log.author.task)).map(|(node, log)| TaskLog::of_kept(node, log)),
             );
         }
-        let mut streams = Merge::default();
         // The last lanes have the newest tasks.
         for lane in sources::lanes(logs).into_iter().rev().take(MAX_TASKS) {
             let (request, api) = (self.clone(), Arc::clone(&api));
@@ -152,8 +167,14 @@ impl LogRequest {
     /// The output of a task, each line with its prefix.
     fn lines(&self, api: &Arc<ApiContext>, log: &TaskLog) -> Source {
         let (context, timestamps) = (if self.details { self.context(log) } else { String::new() }, self.timestamps);
-        let prefixed = move |item: Option<LogLine>| item.map(|line| with_prefix(line, &context, timestamps));
-        task_log::read(api, log, &self.options).map(prefixed).boxed()
+        let (takes_notices, slot) = (self.has_kept, log.slot.clone());
+        let prefixed = move |line: LogLine| match line.output {
+            Output::Notice if takes_notices => with_prefix(line, &format!("lines of {slot} are missing: "), false),
+            // The docker CLI would end at a notice.
+            Output::Notice => with_prefix(LogLine { output: Output::Stderr, ..line }, &context, timestamps),
+            Output::Stdout | Output::Stderr => with_prefix(line, &context, timestamps),
+        };
+        task_log::read(api, log, &self.options).map(move |item| item.map(&prefixed)).boxed()
     }
 
     /// The log details by which the CLI attributes a line to its task and node.

@@ -105,7 +105,7 @@ impl Reader {
         };
         let was_unreachable = std::mem::replace(&mut self.is_unreachable, opened.is_err());
         let error = opened.map(|output| self.output = Some(output)).err().filter(|_| !was_unreachable)?;
-        Some(LogLine { at: self.api.node.now(), output: Output::Stderr, bytes: format!("{error}\n").into() })
+        Some(LogLine { at: self.api.node.now(), output: Output::Notice, bytes: format!("{error}\n").into() })
     }
 
     fn may_log_more(&self) -> bool {

@@ -23,7 +23,7 @@ pub(crate) async fn set(State(api): State<Arc<ApiContext>>, body: Body) -> Resul
         (!url.is_empty()).then(|| Notifications { url: Payload(url.into_bytes()), ..Notifications::default() });
     if wanted.is_some() {
         let allowed = cluster.may_write(notifications::FORMAT, view.nodes().iter().map(AsRef::as_ref));
-        allowed.map_err(|why| Error::precondition(format!("--notify cannot be used: {why}")))?;
+        allowed.map_err(|why| Error::bad(format!("--notify cannot be used: {why}")))?;
     }
     if let Some(receiver) = (Cluster { notifications: wanted.clone(), ..Cluster::clone(cluster) }).receiver() {
         let greeting = "This swarm posts here when something breaks, and when it has healed.".to_owned();

@@ -1,18 +1,22 @@
 //! `meshctl logs`, `service logs` and `stack logs`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{ErrorKind, Write, stderr, stdout};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use regex::bytes::Regex;
 use serde_json::json;
 
 use super::super::client::{Client, escape, is_not_found};
+use super::super::columns::warn;
 use super::super::formatter::short;
 use super::super::stdcopy::Frames;
 use super::super::table::Output;
 use super::super::{batch, container};
 use crate::types;
+
+/// The stream of the daemon's own words about missing lines.
+const NOTICE: u8 = 3;
 
 #[derive(Clone, clap::Args)]
 pub(crate) struct Args {
@@ -122,7 +126,16 @@ impl Options {
         tty: bool,
         mut each: impl FnMut(u8, &[u8]) -> Result<()>,
     ) -> Result<()> {
-        let (mut frames, mut line) = (Frames::default(), Vec::new());
+        let (mut frames, mut line, mut notices) = (Frames::default(), Vec::new(), BTreeSet::new());
+        let mut each = |output, bytes: &[u8]| {
+            if output != NOTICE {
+                return each(output, bytes);
+            }
+            if notices.insert(bytes.to_vec()) {
+                warn(&format!("WARNING: {}", String::from_utf8_lossy(bytes).trim_end()));
+            }
+            Ok(())
+        };
         client.stream(path, |chunk| match self.output {
             // An empty frame is a keepalive.
             _ if !tty => {
@@ -137,7 +150,11 @@ impl Options {
                 Ok(())
             }
         })?;
-        if line.is_empty() { Ok(()) } else { each(1, &line) }
+        if !line.is_empty() {
+            each(1, &line)?;
+        }
+        ensure!(self.grep.is_none() || notices.is_empty(), "the search is incomplete");
+        Ok(())
     }
 
     fn query(&self, details: bool) -> String {

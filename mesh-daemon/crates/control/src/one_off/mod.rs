@@ -51,13 +51,13 @@ pub fn create(
 fn check_room(view: &Tables, id: TaskId) -> Result<(), Error> {
     if let Some(cluster) = view.cluster() {
         let allowed = cluster.may_write(one_off::FORMAT, view.nodes().iter().map(AsRef::as_ref));
-        allowed.map_err(|why| Error::precondition(format!("`meshctl run` cannot be used: {why}")))?;
+        allowed.map_err(|why| Error::bad(format!("`meshctl run` cannot be used: {why}")))?;
     }
     if view.tasks().by_key(Key::OneOff).count() >= MAX_ONE_OFFS {
-        return Err(Error::precondition(format!("{MAX_ONE_OFFS} commands run already, which is the limit")));
+        return Err(Error::bad(format!("{MAX_ONE_OFFS} commands run already, which is the limit")));
     }
     if is_mac_taken(view, id) {
-        return Err(Error::precondition("the MAC address of the new container is in use: run the command again"));
+        return Err(Error::bad("the MAC address of the new container is in use: run the command again"));
     }
     Ok(())
 }

@@ -60,13 +60,13 @@ impl Target {
         if let Some(slot) = Slot::of_service(&self.service, self.slot) {
             let registry = self.registry(view);
             let place = mesh_volume::place(&registry, &slot, found, now)
-                .map_err(|doubt| Error::precondition(format!("service {name} {}", doubt.reason())))?;
+                .map_err(|doubt| Error::bad(format!("service {name} {}", doubt.reason())))?;
             let running_at_home = place.homes.iter().find(|(home, _)| candidates.contains(home));
             match running_at_home.or(place.homes.first()) {
                 Some((home, _)) if is_ready(home) => return Ok(*home),
                 Some((_, host)) if place.has_files => {
                     let why = format!("the volumes of service {name} are on node {host}, which does not answer");
-                    return Err(Error::precondition(why));
+                    return Err(Error::bad(why));
                 }
                 Some(_) | None => {}
             }
@@ -76,9 +76,7 @@ impl Target {
             |node: &&Arc<Node>| node.takes_tasks() && node_matches(node, &self.service.spec.task.placement.constraints);
         let others = view.nodes().iter().filter(fits).map(|node| node.id);
         let chosen = candidates.into_iter().chain(others).find(is_ready);
-        chosen.ok_or_else(|| {
-            Error::precondition(format!("no node that takes tasks meets the constraints of service {name}"))
-        })
+        chosen.ok_or_else(|| Error::bad(format!("no node that takes tasks meets the constraints of service {name}")))
     }
 
     /// Whether the new task has to be the only writer of its volumes. Fails if it would not be.
@@ -121,7 +119,7 @@ impl Target {
                 format!("use `meshctl exec`, or scale {} to 0 first", writer.service_name),
             ),
         };
-        Error::precondition(format!(
+        Error::bad(format!(
             "{who} writes to the volumes of {}, and a second writer could corrupt them: add --read-only-volumes, or {remedy}",
             self.service.spec.annotations.name
         ))

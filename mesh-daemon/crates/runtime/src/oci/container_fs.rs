@@ -11,7 +11,7 @@ use std::mem::ManuallyDrop;
 use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, lchown};
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
 use mesh_base::report::chain;
 use mesh_base::tree::{Visit, Walk};
@@ -224,7 +224,8 @@ fn write(path: &Path, owner: Option<(u32, u32)>, from: impl Read) -> io::Result<
     archive.set_unpack_xattrs(true);
     for entry in archive.entries()? {
         let mut entry = entry?;
-        let target = path.join(entry.path()?);
+        let target =
+            path.join(PathBuf::from_iter(entry.path()?.components().filter(|part| *part != Component::RootDir)));
         let is_dir = entry.header().entry_type().is_dir();
         if let Ok(there) = fs::symlink_metadata(&target)
             && there.is_dir() != is_dir
@@ -233,12 +234,22 @@ fn write(path: &Path, owner: Option<(u32, u32)>, from: impl Read) -> io::Result<
             let why = format!("cannot overwrite {a} \"{}\" with {b}", target.display());
             return Ok(Reply::Refused(why));
         }
-        // The tar crate skips an entry that escapes the directory; report it instead.
-        if !entry.unpack_in(&path)? {
+        // The tar crate would skip such an entry.
+        if entry.path()?.components().any(|part| part == Component::ParentDir) {
             return Ok(Reply::Refused(format!("\"{}\" escapes {}", target.display(), path.display())));
         }
-        if let Some((user, group)) = owner {
-            lchown(&target, Some(user), Some(group))?;
+        let give = |path: &Path| owner.map_or(Ok(()), |(user, group)| lchown(path, Some(user), Some(group)));
+        let is_file = entry.header().entry_type().is_file() && !entry.path_bytes().ends_with(b"/");
+        match target.parent().filter(|_| is_file) {
+            Some(parent) => {
+                // An upload that breaks off must leave the former file as it is.
+                let partial = parent.join(format!(".mesh-copy-{}", std::process::id()));
+                fs::create_dir_all(parent)?;
+                let put =
+                    entry.unpack(&partial).and_then(|_| give(&partial)).and_then(|()| fs::rename(&partial, &target));
+                put.inspect_err(|_| drop(fs::remove_file(&partial)))?;
+            }
+            None => entry.unpack_in(&path).and_then(|_| give(&target))?,
         }
     }
     Ok(Reply::Found(describe(&path, b".", &found)))
@@ -321,8 +332,11 @@ mod tests {
         fs::write(from.path().join("file"), [7; 2000]).unwrap();
         let mut archive = Builder::new(Vec::new());
         pack(&from.path().join("file"), b"file", &descriptors(), &mut archive).unwrap();
+        fs::write(to.path().join("file"), "former").unwrap();
         for length in [100, 512, 1024, 2511] {
             write(to.path(), None, &archive.get_ref()[..length]).unwrap_err();
+            assert_eq!(fs::read_to_string(to.path().join("file")).unwrap(), "former");
+            assert_eq!(fs::read_dir(to.path()).unwrap().count(), 1);
         }
     }
 

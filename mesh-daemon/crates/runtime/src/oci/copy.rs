@@ -163,13 +163,15 @@ impl Inner {
             subpath: of.subpath.clone().into(),
         };
         let sources = volumes.list.iter().map(source).collect();
+        // One that writes ends with its input, and removes the file that it has begun.
+        let only_reads = matches!(act, CopyAction::Read);
         let request =
             CopyRequest { root: directory.rootfs(), pid: volumes.pid, volumes: sources, path: path.to_owned(), act };
         let json = |source| RuntimeError::Json { what: "the copy request".to_owned(), source };
         let program = &self.options.shim;
         let mut command = Command::new(program);
         command.arg("inside").arg(serde_json::to_string(&request).map_err(json)?);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(only_reads);
         let failed = |source| RuntimeError::Program { program: program.clone(), source };
         let mut child = command.spawn().map_err(failed)?;
         let stdout = child.stdout.take().ok_or_else(|| failed(io::ErrorKind::BrokenPipe.into()))?;

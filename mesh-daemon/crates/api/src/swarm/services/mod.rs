@@ -155,7 +155,7 @@ pub(crate) async fn restart(State(api): Api, Path(name): Path<String>) -> Result
     let service = find::<Service>(&view, &name)?;
     if service.spec.mode.is_job() {
         let why = format!("service {name} is a job: `meshctl service update --force {name}` runs it again");
-        return Err(Error::precondition(why));
+        return Err(Error::bad(why));
     }
     let mut spec = convert::service(&service).spec;
     spec.task_template.force_update = spec.task_template.force_update.wrapping_add(1);
