@@ -50,6 +50,13 @@ groups:
         annotations:
           summary: "The scheduled job {{ $labels.service }}: {{ $labels.reason }}"
           action: "Run `meshctl doctor` and `docker service logs {{ $labels.service }}`"
+      - alert: MeshStandbyLate
+        expr: max by (replica) (mesh_standby_late) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The standby copy of {{ $labels.replica }} is late"
+          action: Run `meshctl doctor`, which names the cause
       - alert: MeshNodeWarns
         expr: mesh_warnings > 0
         for: 5m

@@ -1,6 +1,6 @@
 //! mesh-bench: measures the data path, the API and the cluster beside references, in one run on one machine.
 //!
-//! `mesh-bench [katran|datapath|live|net|api|commands|changes|cluster|deploy|volumes|import|scale|fleet|outages|updates|sick|sites]... [--quick | --page FILE]`; `cargo xtask bench` builds and runs it.
+//! `mesh-bench [katran|datapath|live|net|api|commands|changes|cluster|deploy|volumes|standby|import|scale|fleet|outages|updates|sick|sites]... [--quick | --page FILE]`; `cargo xtask bench` builds and runs it.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "it talks to the person who started it")]
 
 mod api;
@@ -17,6 +17,7 @@ mod machine;
 mod net;
 mod page;
 mod plot;
+mod standby;
 mod stats;
 mod volumes;
 
@@ -64,6 +65,7 @@ const PARTS: &[Part] = &[
     ("cluster", cluster::run),
     ("deploy", deploy::run),
     ("volumes", volumes::run),
+    ("standby", standby::run),
     ("import", import::run),
     ("scale", cluster::run_scale),
     ("fleet", fleet::run),

@@ -41,6 +41,13 @@ pub(crate) fn mount_new(at: &Path, mib: u32, kind: FileSystem) -> Result<()> {
     Cmd::new(None, ["sh".as_ref(), "-c".as_ref(), script.as_ref(), file.as_os_str(), at.as_os_str()]).run().map(drop)
 }
 
+/// Shuts a file system of [`mount_new`] down without a flush, and mounts it again.
+pub(crate) fn lose_unsynced(at: &Path) -> Result<()> {
+    let (file, script) =
+        (at.with_extension("disk"), r#"xfs_io -x -c shutdown "$1" && umount -R "$1" && mount -o loop "$0" "$1""#);
+    Cmd::new(None, ["sh".as_ref(), "-c".as_ref(), script.as_ref(), file.as_os_str(), at.as_os_str()]).run().map(drop)
+}
+
 /// Creates or extends a file until it takes all free space of its file system.
 pub fn fill(ballast: &Path) -> Result<()> {
     let file = File::options().append(true).create(true).open(ballast).context("creating the ballast")?;

@@ -36,4 +36,10 @@ impl Node {
         self.kill_all()?;
         self.host.ns.ip(&["address flush dynamic".to_owned()])
     }
+
+    /// The same for a node with a `root_disk`, which also loses all that was not synced.
+    pub fn power_off_with_disk(&mut self, bed: &Testbed) -> Result<()> {
+        self.power_off(bed)?;
+        crate::disk::lose_unsynced(&self.root())
+    }
 }

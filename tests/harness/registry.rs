@@ -232,6 +232,15 @@ pub(crate) fn kill_inside(namespaces: &[PathBuf]) -> Result<()> {
     kill_until_gone(|| processes_in(&inodes))
 }
 
+/// With cgroup v1, a frozen process takes no signal.
+fn thaw(pid: i32) {
+    let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+    if let Some((_, group)) = groups.lines().find_map(|line| line.split_once(":freezer:/")) {
+        // The root has no such file, and the group may have gone.
+        let _ = fs::write(format!("/sys/fs/cgroup/freezer/{group}/freezer.state"), "THAWED");
+    }
+}
+
 fn kill_until_gone(list: impl Fn() -> Result<Vec<i32>>) -> Result<()> {
     let deadline = Instant::now() + KILL_TIMEOUT;
     loop {
@@ -243,6 +252,7 @@ fn kill_until_gone(list: impl Fn() -> Result<Vec<i32>>) -> Result<()> {
         for pid in inside {
             // It may have ended since; what counts is the next look.
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+            thaw(pid);
         }
         std::thread::sleep(POLL_INTERVAL);
     }

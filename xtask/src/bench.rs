@@ -43,6 +43,8 @@ enum Part {
     Deploy,
     /// The move of a database, beside two passes of rsync over SSH.
     Volumes,
+    /// What a standby copy costs a database, and what it saves, on three file systems.
+    Standby,
     /// The import of a Docker swarm and its undo: outage, and time for 10 and 100 services.
     Import,
     /// Ten times a typical workload on real daemons; a leader with a thousand simulated nodes.
@@ -72,6 +74,7 @@ impl Part {
             Self::Cluster => "cluster",
             Self::Deploy => "deploy",
             Self::Volumes => "volumes",
+            Self::Standby => "standby",
             Self::Import => "import",
             Self::Scale => "scale",
             Self::Fleet => "fleet",

@@ -17,6 +17,7 @@ use crate::model::https::{HTTP_PORT, HTTPS_PORT};
 use crate::model::id::TaskId;
 use crate::model::inspection::Inspections;
 use crate::model::kept_log::{KeptLog, LogScope};
+use crate::model::standby::{StandbyCopy, StandbySet};
 use crate::model::volume::FoundCopy;
 use crate::report::chain;
 use crate::requests::{Answer, Answers, EngineCall, Refusal, has_prefix};
@@ -96,6 +97,21 @@ impl Answers for NodeContext {
 
     fn connections(&self, tasks: Vec<TaskId>) -> Answer<'_, BTreeMap<TaskId, BTreeSet<u64>>> {
         Box::pin(inspection::connections(self.runtime.as_ref(), tasks))
+    }
+
+    fn promote_standby(&self, set: StandbySet) -> Answer<'_, Option<StandbyCopy>> {
+        Box::pin(async {
+            self.runtime.promote_standby(set).await.map_err(|error| RpcError::new(Code::Internal, chain(&error)))
+        })
+    }
+
+    fn discard_standby(&self, name: String) -> Answer<'_, ()> {
+        Box::pin(async move {
+            match self.runtime.remove_volume(&name).await {
+                Ok(_) | Err(crate::runtime::RuntimeError::NoVolume { .. }) => Ok(()),
+                Err(error) => Err(RpcError::new(Code::Internal, chain(&error))),
+            }
+        })
     }
 
     fn import_step(&self, step: types::HostStep) -> Answer<'_, Result<types::HostAnswer, Refusal>> {

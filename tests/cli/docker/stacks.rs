@@ -36,6 +36,7 @@ pub(super) fn swarm(folder: &Path) -> Served {
     }
     let store = served.cluster.store().unwrap();
     let external = Volume {
+        standby: None,
         id: VolumeId::from_u128(1),
         meta: Meta::default(),
         source: "made-before".to_owned(),

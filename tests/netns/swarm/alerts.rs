@@ -114,6 +114,8 @@ fn no_alert_fires_on_a_healthy_swarm_and_each_on_a_broken_one() {
     let add = |number: u32| format!("address add 198.18.{}.{}/32 dev many", number / 250, 1 + number % 250);
     let link = ["link add many type veth peer name more".to_owned(), "link set many up".to_owned()];
     nodes.nodes[1].ns().ip(&link.into_iter().chain((0..950).map(add)).collect::<Vec<_>>()).unwrap();
+    let lonely = "service create -q --no-resolve-image --name lonely --constraint node.hostname==node1 --mount src=data,dst=/data";
+    nodes.docker(0, &Vec::from_iter(lonely.split(' ').chain(["-l", "mesh.volumes.standby=1m", IMAGE]))).unwrap();
     // A manager is lost, and so renews no certificate in the hours that pass.
     nodes.nodes[2].kill_all().unwrap();
     nodes.nodes.iter().try_for_each(|node| node.set_clock(21 * 3600)).unwrap();
@@ -122,6 +124,7 @@ fn no_alert_fires_on_a_healthy_swarm_and_each_on_a_broken_one() {
         &[
             ("MeshManagerSilent", "1 managers"),
             ("MeshNodeDown", "1 nodes"),
+            ("MeshStandbyLate", "lonely.1"),
             ("MeshNodeNotScraped", "192.0.2.3:9323"),
             ("MeshTasksMissing", "pinned runs 0 tasks"),
             ("MeshScheduledJobFails", "nightly: run_failed"),

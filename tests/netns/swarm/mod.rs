@@ -75,6 +75,7 @@ mod source_ports;
 mod spreading;
 mod standalone;
 mod standalone_lifecycle;
+mod standby;
 mod stored_deployment;
 mod trust;
 mod tunnel_tso;

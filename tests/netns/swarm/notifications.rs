@@ -22,7 +22,7 @@ struct Inbox {
     hangs: AtomicBool,
 }
 
-struct Receiver {
+pub(super) struct Receiver {
     url: String,
     inbox: Arc<Inbox>,
 }
@@ -54,7 +54,7 @@ impl Receiver {
 
     /// Waits for one line with each of these texts, and fails on any other. Forgets them.
     #[track_caller]
-    fn expect(&self, nodes: &Nodes, expected: &[&str]) {
+    pub(super) fn expect(&self, nodes: &Nodes, expected: &[&str]) {
         let has_all = |_: &Nodes| {
             let lines = self.lines();
             ensure!(expected.iter().all(|text| lines.iter().any(|line| line.contains(text))), "{lines:#?}");
@@ -84,7 +84,7 @@ fn meshctl(nodes: &Nodes, line: &str) -> String {
     nodes.nodes[0].meshctl(&Vec::from_iter(line.split(' '))).unwrap()
 }
 
-fn subscribed(nodes: &Nodes) -> Receiver {
+pub(super) fn subscribed(nodes: &Nodes) -> Receiver {
     let receiver = Receiver::start(nodes).unwrap();
     meshctl(nodes, &format!("swarm update --notify {}", receiver.url));
     receiver.expect(nodes, &["This swarm posts here"]);

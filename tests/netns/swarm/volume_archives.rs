@@ -30,7 +30,7 @@ fn volumes(nodes: &Nodes) -> PathBuf {
     nodes.nodes[1].root().join("containers/volumes")
 }
 
-fn shell(nodes: &Nodes, script: &str) -> Cmd {
+pub(super) fn shell(nodes: &Nodes, script: &str) -> Cmd {
     let programs = harness::program("meshctl").unwrap().with_file_name("");
     let command = nodes.nodes[0].ns().command(["bash", "-eo", "pipefail", "-c", script]).dir(nodes.nodes[0].root());
     let command = command.env("PATH", format!("{}:{}", programs.display(), std::env::var("PATH").unwrap()));
@@ -38,7 +38,7 @@ fn shell(nodes: &Nodes, script: &str) -> Cmd {
 }
 
 #[track_caller]
-fn run(nodes: &Nodes, script: &str) -> Output {
+pub(super) fn run(nodes: &Nodes, script: &str) -> Output {
     shell(nodes, script).run().unwrap()
 }
 
@@ -110,7 +110,7 @@ fn an_export_is_one_instant_and_an_import_is_whole_or_nothing() {
 }
 
 /// The state file of the task's freezer, and its content while the task is frozen.
-fn freezer(nodes: &Nodes) -> Result<(PathBuf, &'static str)> {
+pub(super) fn freezer(nodes: &Nodes) -> Result<(PathBuf, &'static str)> {
     let container = nodes.docker(1, &["ps", "-q", "--no-trunc"])?;
     let v1 = Path::new("/sys/fs/cgroup/freezer/mesh").join(container.trim()).join("freezer.state");
     let v2 = Path::new("/sys/fs/cgroup/mesh").join(container.trim()).join("cgroup.freeze");

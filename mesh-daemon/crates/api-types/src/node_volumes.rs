@@ -13,6 +13,14 @@ wire! {
         volumes "Volumes": Vec<Volume>,
         recorded "Recorded"?: Vec<Volume>,
     }
+    /// The standby of a replica, at its first volume and at the volume with the copy. `Node` and `AgeSeconds` are missing without a copy.
+    Standby {
+        replica "Replica"?: String,
+        node "Node"?: String,
+        age_seconds "AgeSeconds"?: Option<i64>,
+        is_late "IsLate": bool,
+        error "Error"?: String,
+    }
     /// `Services` has the IDs of those that it stops. `IsTidy`: the source has renamed its copies to `OldCopies`, or after a failure the
     /// target has removed its own. Before the end, `Error` says why a step is repeated.
     VolumeMove {
@@ -68,3 +76,6 @@ wire! {
         replaced "Replaced"?: String,
     }
 }
+
+/// The state of a volume that has a standby copy in it.
+pub const STANDBY_STATE: &str = "standby";

@@ -139,6 +139,7 @@ wire! {
         last_tasks "LastTasks"?: Vec<super::VolumeUser>,
         state "State"?: String,
         services "Services"?: Vec<String>,
+        standby "Standby"?: Option<super::Standby>,
     }
     VolumeCreateRequest {
         name "Name"?: String,

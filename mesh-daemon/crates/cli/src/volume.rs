@@ -49,7 +49,7 @@ pub(super) enum Command {
     Import(volume_archive::ImportArgs),
     /// Say on which node a replica has its data, whatever else is known.
     ///
-    /// It copies nothing: the replica starts with what the node has under the names of its volumes.
+    /// It copies nothing: the replica starts with its standby copy on that node, or with what the node has under the names of its volumes.
     Choose {
         /// The service, and the replica unless that is the first.
         #[arg(value_name = "SERVICE[.SLOT]")]
@@ -165,9 +165,41 @@ fn list(all: &[PlacedVolume]) -> Listing {
             user.name,
             used,
             others,
-            // Only what is out of the ordinary.
-            if volume.state == "bound" { String::new() } else { volume.state.clone() },
+            state(volume),
         ]);
     }
     listing
+}
+
+/// Only what is out of the ordinary.
+fn state(volume: &types::Volume) -> String {
+    match &volume.standby {
+        Some(standby) if volume.state == types::STANDBY_STATE => format!("standby, {}", age(standby)),
+        Some(standby) if volume.state == "bound" && standby.is_late => "its standby is late".to_owned(),
+        _ if volume.state == "bound" => String::new(),
+        _ => volume.state.clone(),
+    }
+}
+
+fn age(standby: &types::Standby) -> String {
+    let late = if standby.is_late { ", late" } else { "" };
+    format!("{:#} old{late}", jiff::SignedDuration::from_secs(standby.age_seconds.unwrap_or_default()))
+}
+
+/// A line for each replica of a service that is to have a standby copy.
+pub(super) fn standby_states(client: &Client, service: &types::Service) -> Vec<String> {
+    if !service.spec.labels.contains_key(mesh_model::standby::STANDBY_LABEL) {
+        return Vec::new();
+    }
+    let nodes: Vec<types::NodeVolumes> = client.get("/mesh/volumes?recorded=1").unwrap_or_default();
+    let volumes = nodes.into_iter().flat_map(|node| node.recorded).filter(|it| it.state != types::STANDBY_STATE);
+    let is_own = |it: &types::Standby| it.replica.rsplit_once('.').is_some_and(|(name, _)| name == service.spec.name);
+    let line = |standby: types::Standby| {
+        let error = if standby.error.is_empty() { String::new() } else { format!(": {}", standby.error) };
+        match standby.age_seconds {
+            Some(_) => format!("{}: standby copy on {}, {}{error}", standby.replica, standby.node, age(&standby)),
+            None => format!("{}: no standby copy yet{error}", standby.replica),
+        }
+    };
+    volumes.filter_map(|volume| volume.standby).filter(is_own).map(line).collect()
 }

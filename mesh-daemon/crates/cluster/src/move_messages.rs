@@ -1,4 +1,4 @@
-//! The messages of a move of volumes, between the leader and the two nodes.
+//! The messages of a move of volumes and of a standby copy, between the leader and the two nodes.
 
 use bytes::Bytes;
 use mesh_model::id::VolumeMoveId;
@@ -72,6 +72,8 @@ pub enum Signal {
     Progress(u64),
     /// The source has ended its pass, the target has that on its disk, or a node has taken a step.
     Done,
+    /// Any message of a standby copy.
+    Standby(mesh_model::standby::Message),
     /// Why the node cannot go on.
     Failed(String),
 }

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 1 to 7 | versions 0.1 to 0.3; `mesh_store::conversion` converts their objects |
 //! | 8 | version 0.4 |
-//! | 9 | replicas without a label wait for their files; a job keeps its run through a change of labels; pairs of nodes encrypt; sites and their certificates; one-off containers; notifications |
+//! | 9 | replicas without a label wait for their files; a job keeps its run through a change of labels; pairs of nodes encrypt; sites and their certificates; one-off containers; notifications; standby copies |
 //!
 //! A cluster has the highest format that all its nodes read. The leader raises it and never lowers it, and no feature
 //! is used before its format. New fields need no new format: older managers [preserve](super::unknown) them. They do not in a task's

@@ -103,6 +103,7 @@ pub mod short_hash;
 pub mod signal;
 pub mod silence;
 pub mod standalone;
+pub mod standby;
 pub mod state;
 pub mod task;
 pub mod template;

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::id::{ClusterId, NodeId, ServiceId};
+use super::id::{ClusterId, NodeId, ServiceId, VolumeId};
 use super::payload::Payload;
 
 /// The first cluster format with notifications.
@@ -56,6 +56,8 @@ pub enum Cause {
     Service(ServiceId),
     /// The last run of a scheduled job has failed.
     Job(ServiceId),
+    /// The standby copy of this volume is late.
+    Standby(VolumeId),
 }
 
 /// A trouble that has been posted.

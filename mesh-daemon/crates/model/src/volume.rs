@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::id::{NodeId, ServiceId, TaskId, VolumeId, VolumeMoveId};
 use super::meta::{Meta, Version};
+use super::standby::{self, Standby};
 
 /// A stamp takes in no further epochs. It then includes fewer others, which can only add doubt.
 const MAX_EPOCHS: usize = 64;
@@ -31,6 +32,17 @@ pub struct Volume {
     pub hostname: String,
     /// The slots that use it or have used it.
     pub claims: Vec<Claim>,
+    /// Set if it is the first volume of a slot that has a standby copy, or should have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<Standby>,
+}
+
+impl Volume {
+    /// The name of the volume that has its standby copy on another node.
+    #[must_use]
+    pub fn standby_name(&self) -> String {
+        format!("{}{}{:.8}", self.source, standby::INFIX, self.id.to_string())
+    }
 }
 
 /// Ties a slot to a volume. It goes by the service's name, so a service that is created again gets its volumes back.

@@ -17,6 +17,7 @@ use mesh_model::revision::Outcome;
 use mesh_model::service::{STACK_LABEL, Service};
 use mesh_store::Tables;
 use mesh_store::retention::revisions_of;
+use mesh_volume::Registry;
 
 use crate::{Observation, Trouble};
 
@@ -26,6 +27,8 @@ pub const NODE_PATIENCE: Duration = Duration::from_secs(20);
 const SERVICE_PATIENCE: Duration = Duration::from_secs(30);
 /// An image that is unpacked may fill a disk for a moment.
 const DISK_PATIENCE: Duration = Duration::from_secs(10);
+/// A copy whose node has just returned is late until its first round has ended.
+const STANDBY_PATIENCE: Duration = Duration::from_secs(20);
 /// The services that one line names.
 const MAX_NAMED: usize = 8;
 
@@ -45,11 +48,16 @@ pub fn observe(view: &Tables, now: Timestamp) -> Observation {
             add_service(view, service, &releases, now, &mut all);
         }
     }
+    let standbys = add_standbys(view, now, &mut all);
     for node in view.nodes().iter() {
         let name = node.name_or_id();
         if is_missed(node) {
             let services = stranded.get(&node.id).map(|names| format!(" Without a task: {}.", listed(names)));
-            let text = format!("node {name} does not answer.{}", services.unwrap_or_default());
+            let text = format!(
+                "node {name} does not answer.{}{}",
+                services.unwrap_or_default(),
+                standbys.get(&node.id).map_or("", String::as_str)
+            );
             all.troubles.insert(Cause::Node(node.id), trouble(&name, text, NODE_PATIENCE));
         }
         if node.status.state != NodeState::Ready {
@@ -60,6 +68,28 @@ pub fn observe(view: &Tables, now: Timestamp) -> Observation {
         }
     }
     all
+}
+
+/// Returns what the line of each missed node says of standby copies.
+fn add_standbys(view: &Tables, now: Timestamp, all: &mut Observation) -> BTreeMap<NodeId, String> {
+    let mut of_nodes = BTreeMap::<NodeId, Vec<String>>::new();
+    let is_reported = |node: &NodeId| view.nodes().get(*node).is_some_and(|node| is_missed(node));
+    for status in Registry::new(view).standbys(now) {
+        let (Some(slot), cause) = (&status.slot, Cause::Standby(status.volume.id)) else { continue };
+        let keeper = status.copy.as_ref().map(|copy| copy.node).filter(is_reported);
+        if is_reported(&status.volume.node) {
+            let choice = status.choice().map(|choice| format!(" To start {slot} from its standby copy: {choice}."));
+            of_nodes.entry(status.volume.node).or_default().extend(choice);
+            all.undecided.insert(cause);
+        } else if let Some(keeper) = keeper {
+            of_nodes.entry(keeper).or_default().push(format!(" It has the standby copy of {slot}."));
+            all.undecided.insert(cause);
+        } else if status.is_late {
+            let text = format!("the standby copy of {slot} is late. See `meshctl doctor`.");
+            all.troubles.insert(cause, trouble(&slot.to_string(), text, STANDBY_PATIENCE));
+        }
+    }
+    of_nodes.into_iter().map(|(node, sentences)| (node, sentences.into_iter().take(MAX_NAMED).collect())).collect()
 }
 
 /// A worker that the user has drained may be off. A manager is missed all the same, as a vote.
@@ -186,6 +216,7 @@ pub fn ending(view: &Tables, Reported { cause, name, .. }: &Reported) -> String 
             format!("service {name} is scaled to 0.")
         }
         Cause::Service(_) => format!("service {name} runs again."),
+        Cause::Standby(_) => format!("the standby copy of {name} is no longer late."),
         Cause::Job(_) => format!("the scheduled job {name} no longer fails."),
     }
 }

@@ -8,6 +8,7 @@ use futures_util::{SinkExt as _, StreamExt as _};
 use mesh_cluster::move_messages::MoveRequest;
 use mesh_cluster::rpc::{RpcError, Stream};
 use mesh_model::id::NodeId;
+use mesh_model::standby::StandbyRequest;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
@@ -31,6 +32,8 @@ pub enum Channel {
     Containers,
     /// A step of a move of volumes.
     VolumeMove(MoveRequest),
+    /// The rounds of a standby copy.
+    Standby(StandbyRequest),
 }
 
 /// A byte stream that can carry HTTP.
@@ -51,14 +54,14 @@ impl Nodes {
         Ok(Box::new(connection(up, outgoing)))
     }
 
-    /// Has a node take a step of a move: sends it `down`, and returns its messages.
-    pub async fn move_step(
+    /// Has a node take part in a move or a standby copy: sends it `down`, and returns its messages.
+    pub async fn transfer(
         &self,
         node: NodeId,
-        request: MoveRequest,
+        request: &Channel,
         down: Stream<Bytes>,
     ) -> Result<Stream<Bytes>, RpcError> {
-        self.open(node, &Channel::VolumeMove(request), down).await
+        self.open(node, request, down).await
     }
 }
 

@@ -13,6 +13,7 @@ use mesh_model::https::status::{ProxyQuestion, ProxyReport};
 use mesh_model::id::{NodeId, TaskId};
 use mesh_model::inspection::Inspections;
 use mesh_model::kept_log::{KeptLog, LogScope};
+use mesh_model::standby::{StandbyCopy, StandbySet};
 use mesh_model::volume::FoundCopy;
 use serde::{Deserialize, Serialize};
 
@@ -86,6 +87,10 @@ questions! {
     KeptLogs: fn kept_logs(scope: LogScope) -> Vec<KeptLog>, within Duration::from_secs(3);
     /// The TCP connections that each of these tasks has accepted, by their cookies. A task with too many to list is left out.
     Connections: fn connections(tasks: Vec<TaskId>) -> BTreeMap<TaskId, BTreeSet<u64>>, within Duration::from_secs(5);
+    /// The node promotes its standby copy, which may have a round to finish. None if it has no copy.
+    Promotion: fn promote_standby(set: StandbySet) -> Option<StandbyCopy>, within Duration::from_mins(10);
+    /// The node removes the volume with this name, which has a standby copy.
+    Discard: fn discard_standby(name: String) -> (), within Duration::from_mins(1);
     /// The host takes a step of an import. The copy of an image takes as long as it takes.
     ImportStep: fn import_step(step: types::HostStep) -> Result<types::HostAnswer, Refusal>, within Duration::MAX;
     /// The host calls its Docker Engine for an import.

@@ -55,7 +55,12 @@ pub(crate) async fn ask(nodes: &Nodes, node: NodeId, question: &Question) -> Opt
             return None;
         }
         // Such a node refuses these.
-        Question::Proxy(_) | Question::Snippet(_) | Question::KeptLogs(_) | Question::Connections(_) => return None,
+        Question::Proxy(_)
+        | Question::Snippet(_)
+        | Question::KeptLogs(_)
+        | Question::Connections(_)
+        | Question::Promotion(_)
+        | Question::Discard(_) => return None,
         Question::InspectionOf(_) => return Some(nodes.fetch(node, Question::Inspection).await),
         Question::Loads => (LOADS_PATH.to_owned(), None),
         Question::Volumes => (VOLUMES_PATH.to_owned(), None),

@@ -8,6 +8,7 @@ use mesh_images::{BlobSource, Credentials, Described, Digest, Export, ImageDetai
 use mesh_model::container::ContainerSpec;
 use mesh_model::id::TaskId;
 use mesh_model::kept_log::{KeptLog, LogAuthor, LogScope};
+use mesh_model::standby::{StandbyCopy, StandbyRequest, StandbySet};
 use tokio::sync::watch;
 
 use crate::{
@@ -316,6 +317,16 @@ pub trait LocalVolumes: Containers {
     /// Fills a volume that no container runs with, wholly or not at all. Returns the volume that has its former files.
     fn import_volume(&self, _: ImportRequest, _: FileStream) -> RuntimeFuture<'_, Option<String>> {
         unsupported(self, "importing volumes")
+    }
+
+    /// Takes part in the rounds of a standby copy, until the link fails.
+    fn serve_standby(&self, _: StandbyRequest, _: Box<dyn crate::StandbyLink>) -> RuntimeFuture<'_, ()> {
+        unsupported(self, "a standby copy")
+    }
+
+    /// Gives the volumes of a standby copy their own names, and keeps the files that had those. Can be repeated. None if there is no copy.
+    fn promote_standby(&self, _: StandbySet) -> RuntimeFuture<'_, Option<StandbyCopy>> {
+        unsupported(self, "a standby copy")
     }
 
     /// Has the anonymous volumes of a standalone container removed with it, unless another container mounts them.

@@ -56,7 +56,7 @@ pub use events::{ContainerAction, ImageAction, Runtime, RuntimeEvent};
 pub use mesh_images::FileStream;
 pub use mesh_images::pull_policy::PullPolicy;
 pub use stats::{CpuDetails, DiskCounter, LinkCounters, Stats};
-pub use volume_archive::{ArchiveError, ExportRequest, Exported, ImportRequest};
+pub use volume_archive::{ArchiveError, ExportRequest, Exported, ImportRequest, StandbyLink};
 
 /// The boxed future of a runtime operation.
 pub type RuntimeFuture<'a, T> = BoxFuture<'a, Result<T, RuntimeError>>;

@@ -1,4 +1,8 @@
-//! The requests to export and import volumes, and why they are refused.
+//! The requests to export and import volumes and to keep their standby copies, and why they are refused.
+
+use std::io;
+
+use mesh_model::standby::Message;
 
 use crate::FileStream;
 
@@ -30,6 +34,21 @@ pub struct ImportRequest {
     pub replaces: bool,
 }
 
+/// The stream to the leader for the rounds of a standby copy. Reading ends before each message. It may block.
+pub trait StandbyLink: io::Read + io::Write + Send {
+    /// Sends a message after all that has been written.
+    ///
+    /// # Errors
+    /// The stream has closed.
+    fn tell(&mut self, message: Message) -> io::Result<()>;
+
+    /// Waits for the next message.
+    ///
+    /// # Errors
+    /// The stream has closed, or has something else.
+    fn hear(&mut self) -> io::Result<Message>;
+}
+
 /// Each is a sentence for the user, with its remedy.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages say it")]
@@ -58,6 +77,24 @@ pub enum ArchiveError {
     Started,
     #[error("this node runs {0} exports and imports already: try again later")]
     Busy(usize),
+    #[error(
+        "its changed files take more than a pause of one second. On XFS and Btrfs, the pause does not grow with their size"
+    )]
+    Slow,
+    #[error("its volumes have no files, or were replaced")]
+    Emptied,
+    #[error("the disk has no room for {mib} MiB")]
+    Full { mib: u64 },
+    #[error("something else has used volume {0} meanwhile")]
+    Superseded(String),
+    #[error("volume {0} is in the middle of a round: try again")]
+    InRound(String),
+    #[error("this node takes part in {0} standby copies already")]
+    TooManyStandbys(usize),
+    #[error("keep a temporary file")]
+    Spool(#[source] io::Error),
+    #[error("talk to the leader")]
+    Link(#[source] io::Error),
     #[error(transparent)]
     Files(#[from] mesh_transfer::Error),
 }

@@ -66,13 +66,16 @@ pub fn hold(data: &Path) -> PathBuf {
     data.with_file_name("mesh-import")
 }
 
-/// Whether a prune leaves a volume alone: an import holds it, a move has brought files with which no container has started yet, or it says
+/// Whether a prune leaves a volume alone: an import holds it, it is a standby copy, a move has brought files with which no container has started yet, or it says
 /// where a move has taken its files.
 pub async fn is_spared(runtime: &Runtime, volume: &str) -> bool {
     let Ok(Some((data, _))) = runtime.find_volume(volume).await else { return false };
     let look = move || {
         let mark = read(&data);
-        Ok(mark.incoming.is_some() || mark.moved_to.is_some() || hold(&data).exists())
+        Ok(mark.incoming.is_some()
+            || mark.moved_to.is_some()
+            || hold(&data).exists()
+            || mesh_transfer::Standby::new(&data).exists())
     };
     crate::oci::blocking(look).await.unwrap_or(true)
 }

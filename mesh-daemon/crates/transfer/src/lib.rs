@@ -4,7 +4,7 @@
 //! which nothing has changed. Owners, modes, times, links, holes, special files and extended attributes are kept. Both sides go by
 //! descriptors of directories and single names, so neither follows a link.
 //!
-//! A [`Mirror`] is such a copy on the same host. [`pack`] and [`unpack`] turn a tree that nothing changes into a tar archive, and back.
+//! A [`Mirror`] is such a copy on the same host, and a [`Standby`] one that is whole at all times. [`pack`] and [`unpack`] turn a tree that nothing changes into a tar archive, and back.
 
 #[cfg(test)]
 mod archive_tests;
@@ -16,6 +16,9 @@ mod mirror;
 mod pack;
 mod receive;
 mod send;
+mod standby;
+#[cfg(test)]
+mod standby_tests;
 #[cfg(test)]
 mod tests;
 mod unpack;
@@ -38,6 +41,7 @@ pub use self::mirror::Mirror;
 pub use self::pack::{END_OF_ARCHIVE, pack};
 pub use self::receive::receive;
 pub use self::send::{Pass, describe};
+pub use self::standby::Standby;
 pub use self::unpack::{Part, unpack};
 
 /// A hard link is sent and remembered with its whole path, so this bounds the memory for one. A deeper tree is an error.

@@ -33,11 +33,27 @@ pub(crate) struct Receiver {
 /// # Errors
 /// The tree cannot be written, or the stream fails or is invalid.
 pub fn receive(root: &Path, from: &mut dyn Read) -> Result<(), Error> {
+    take_pass(root, from, false)
+}
+
+/// Takes a pass of which any part may have been taken before. That gives the same tree, because a pass visits each name once.
+pub(crate) fn receive_again(root: &Path, from: &mut dyn Read) -> Result<(), Error> {
+    take_pass(root, from, true)
+}
+
+fn take_pass(root: &Path, from: &mut dyn Read, is_repeated: bool) -> Result<(), Error> {
     let failed = |names: &[Name], source| Error { action: "write", path: joined(root, names), source };
     let mut receiver = Receiver::new(root).map_err(|source| failed(&[], source))?;
     let mut record = Vec::new();
     while !receiver.is_done {
-        let taken = wire::read(from, &mut record).and_then(|step| receiver.take(step, from));
+        let taken = wire::read(from, &mut record).and_then(|step| {
+            if let Step::Open { name, is_new: true, .. } | Step::Make { name, .. } | Step::Link(name, _) = &step
+                && is_repeated
+            {
+                receiver.take(Step::Remove(name.clone()), from)?;
+            }
+            receiver.take(step, from)
+        });
         taken.map_err(|source| failed(&receiver.path, source))?;
     }
     Ok(())

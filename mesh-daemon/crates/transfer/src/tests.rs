@@ -36,7 +36,7 @@ fn paths(root: &Path) -> Vec<PathBuf> {
 }
 
 /// All that a copy keeps, by path. A file with several names is known by the first.
-fn picture(root: &Path) -> BTreeMap<PathBuf, String> {
+pub(super) fn picture(root: &Path) -> BTreeMap<PathBuf, String> {
     picture_with(root, |file| file.mtime_nsec())
 }
 

@@ -20,6 +20,9 @@ mod record;
 mod recovery;
 mod registry;
 mod slot;
+mod standby;
+#[cfg(test)]
+mod standby_tests;
 mod survey;
 
 pub use self::admission::unplaced_slots;
@@ -30,4 +33,5 @@ pub use self::place::{Need, Place, need, place};
 pub use self::recovery::{Survivor, absent_hosts, doubt_all};
 pub use self::registry::{Change, Registry};
 pub use self::slot::Slot;
+pub use self::standby::{Promotion, Route, StandbyStatus, Wish};
 pub use self::survey::{Question, Survey};

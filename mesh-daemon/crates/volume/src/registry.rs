@@ -298,7 +298,7 @@ impl Registry {
         }
         let hostname = self.nodes().get(node).map(|it| it.name().to_owned()).unwrap_or_default();
         let (id, source) = (VolumeId::from_u128(bits), source.to_owned());
-        Volume { id, meta: Meta::default(), source, node, hostname, claims: Vec::new() }
+        Volume { id, meta: Meta::default(), source, node, hostname, claims: Vec::new(), standby: None }
     }
 
     /// Whether a service that is no job can write to this source. Jobs then have no claim on it, and follow that service.

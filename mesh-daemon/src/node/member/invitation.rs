@@ -38,6 +38,12 @@ async fn serve(context: Arc<NodeContext>, number: u64, request: &[u8], link: Man
             let down = link.relay(number, up, OPEN_TIMEOUT).await?;
             volume_moves::serve(Arc::clone(&context.runtime), link, request, down, outgoing).await;
         }
+        Ok(Channel::Standby(request)) => {
+            let (outgoing, up) = queue();
+            let link = link.dedicated().unwrap_or(link);
+            let down = link.relay(number, up, OPEN_TIMEOUT).await?;
+            volume_moves::serve_standby(&context.runtime, request, down, outgoing).await;
+        }
         Err(error) => {
             let refusal = RpcError::new(Code::InvalidArgument, format!("failed to decode the request: {error}"));
             send(&link, number, stream::iter([Err(refusal)]).boxed()).await?;

@@ -69,6 +69,28 @@ fn a_move_shows_its_target_and_progress_and_no_size_from_before_it() {
 }
 
 #[test]
+fn a_standby_copy_shows_its_age_and_that_it_is_late() {
+    let daemon = MockDaemon::new([service("db")]);
+    let aged = |seconds: u32| {
+        let standby = json!({"Replica": "db.1", "Node": "node2", "AgeSeconds": seconds, "IsLate": seconds > 120, "Error": "no room"});
+        let (mut own, copy) =
+            (recorded("data", "bound"), json!({"Name": "data.standby-1", "State": "standby", "Standby": standby}));
+        own["Standby"] = standby;
+        daemon.set([(RECORDS, volumes("Recorded", &[own], &[copy]))]);
+    };
+    aged(12);
+    let page = Page::open(&daemon);
+    page.until_texts(
+        "#volumes td",
+        &["datadb", "node1", "", "bound", "data.standby-1", "node2", "", "standby12 s old"],
+    );
+    aged(130);
+    ["its standby is lateno room", "standby: late130 s old"]
+        .into_iter()
+        .for_each(|text| page.until_text("#volumes", text));
+}
+
+#[test]
 fn a_crash_loop_has_one_row_and_its_log_follows_the_newest_failure_or_stays() {
     let daemon = MockDaemon::new([]);
     let crash = |newest: u8| {

@@ -57,15 +57,18 @@ pub(super) fn the_rows_outlive_their_host(site: &mut Site, notes: &str) -> Resul
     ensure!(site.nodes.running(0, "shop_db")?[0].1 == "node2", "the database is on another node");
     site.nodes.until_standby(0)?;
     site.nodes.move_address(FLOATING, 1)?;
+    // The next instant has all rows.
+    site.shell("meshctl service update -d --label-add mesh.volumes.standby=10s shop_db")?;
+    std::thread::sleep(std::time::Duration::from_secs(20));
     site.nodes.nodes[1].power_off(&site.nodes.bed)?;
     site.nodes.until("node2 is down", |nodes| Ok(nodes.ask(0, "/nodes/node2")?["Status"]["State"] == "down"))?;
     site.request("version", "")?;
     ensure!(site.authority.orders()? == 1, "the certificate was ordered again");
     site.shell(&commands("After a lost host")?)?;
-    ensure!(site.request("notes", "").is_err(), "the table has survived");
+    site.nodes.until_safe("the rows are back", |_| Ok(site.request("notes", "")? == notes))?;
 
-    // A migration makes tables, but no rows.
-    site.shell("meshctl service update --force shop_migrate")?;
+    // As on a new database, where a migration makes tables, but no rows.
+    site.shell(&format!("meshctl service scale shop_restore=1; {PSQL} 'truncate notes'"))?;
     a_run_fails(site, "has no rows")?;
     // A later migration is not in the way.
     site.shell(&format!("{PSQL} 'create table tags (note bigint references notes)'"))?;

@@ -15,6 +15,7 @@ use futures_util::StreamExt as _;
 use mesh_base::report::chain;
 use mesh_cluster::move_messages::{MoveRequest, MoveStep, Signal};
 use mesh_cluster::rpc::{ManagerClient, Stream};
+use mesh_model::standby::StandbyRequest;
 use mesh_runtime::{Runtime, RuntimeError};
 use tokio::sync::mpsc;
 
@@ -59,7 +60,7 @@ pub async fn serve(
     runtime: Arc<Runtime>,
     link: ManagerClient,
     request: MoveRequest,
-    mut down: Stream<Bytes>,
+    down: Stream<Bytes>,
     up: mpsc::Sender<Bytes>,
 ) {
     let (messages, incoming) = mpsc::channel(QUEUE);
@@ -69,12 +70,26 @@ pub async fn serve(
         let last = job.run().map_or_else(|error| Signal::Failed(chain(&error)), |()| Signal::Done);
         let _closed = job.pipe.signal(&last);
     });
-    // The thread ends when it finds its channels closed.
+    pass_on(down, messages).await;
+    let _ended = work.await;
+}
+
+/// Serves the rounds of a standby copy, which travel as the passes of a move do, until the leader closes its stream.
+pub async fn serve_standby(runtime: &Runtime, request: StandbyRequest, down: Stream<Bytes>, up: mpsc::Sender<Bytes>) {
+    let (messages, incoming) = mpsc::channel(QUEUE);
+    let work = async {
+        if let Err(error) = runtime.serve_standby(request, Box::new(Pipe::new(incoming, up.clone()))).await {
+            let _closed = up.send(Signal::Failed(chain(&error)).encode()).await;
+        }
+    };
+    tokio::join!(pass_on(down, messages), work);
+}
+
+/// The thread with the files ends when it finds its channels closed.
+async fn pass_on(mut down: Stream<Bytes>, messages: mpsc::Sender<Bytes>) {
     while let Some(Ok(message)) = down.next().await {
         let _ended = messages.send(message).await;
     }
-    drop((messages, down));
-    let _ended = work.await;
 }
 
 impl Job {

@@ -4,6 +4,8 @@ use std::io::{self, Read, Write};
 
 use bytes::{Buf as _, Bytes};
 use mesh_cluster::move_messages::Signal;
+use mesh_model::standby::Message;
+use mesh_runtime::StandbyLink;
 use tokio::sync::mpsc;
 
 use super::MoveError;
@@ -34,6 +36,19 @@ impl Pipe {
     pub(super) fn next(&mut self) -> Result<Signal, MoveError> {
         self.read(&mut [0]).map_err(MoveError::Stream)?;
         self.signal.take().ok_or_else(out_of_turn)
+    }
+}
+
+impl StandbyLink for Pipe {
+    fn tell(&mut self, message: Message) -> io::Result<()> {
+        self.flush().and_then(|()| send(&self.outgoing, Signal::Standby(message).encode()))
+    }
+
+    fn hear(&mut self) -> io::Result<Message> {
+        match (self.read(&mut [0])?, self.signal.take()) {
+            (0, Some(Signal::Standby(message))) => Ok(message),
+            _ => Err(io::Error::other("a message has come out of turn")),
+        }
     }
 }
 

@@ -45,5 +45,10 @@ async fn of_services(api: &ApiContext) -> Vec<Finding> {
     let nodes = api.nodes();
     let (recent, ever) = tokio::join!(nodes.gather(witnesses), nodes.summed_flows(senders, None));
     let now = api.node.now();
-    [doctor::services::findings(&view, recent, ever, now), doctor::sites::findings(&view, now)].concat()
+    [
+        doctor::services::findings(&view, recent, ever, now),
+        doctor::sites::findings(&view, now),
+        doctor::standby::findings(&view, now),
+    ]
+    .concat()
 }

@@ -93,6 +93,8 @@ struct Swarm {
     scheduled: BTreeMap<String, [u64; 2]>,
     /// The host of each site, the state of its certificate, and the Unix time of that one's end.
     certificates: Vec<([String; 2], Option<u64>)>,
+    /// Each replica that is to have a standby copy, with that one's age in seconds, and whether it is late.
+    standbys: Vec<(String, Option<u64>, bool)>,
 }
 
 /// Label values and the sample value.
@@ -329,6 +331,14 @@ const METRICS: &[Metric] = &[
         "When a run of a scheduled job has last succeeded, or 0 (managers only)",
         |values| of_schedules(values, |[_, success]| success),
     ),
+    gauge("mesh_standby_age_seconds", &["replica"], "The age of a replica's standby copy (managers only)", |values| {
+        let standbys = values.swarm.iter().flat_map(|swarm| &swarm.standbys);
+        standbys.filter_map(|(replica, age, _)| Some((vec![replica.as_str()], (*age)?))).collect()
+    }),
+    gauge("mesh_standby_late", &["replica"], "1 while that copy is late or missing (managers only)", |values| {
+        let standbys = values.swarm.iter().flat_map(|swarm| &swarm.standbys);
+        standbys.map(|(replica, _, is_late)| (vec![replica.as_str()], u64::from(*is_late))).collect()
+    }),
     gauge(
         "mesh_site_certificate",
         &["host", "state"],
@@ -485,6 +495,10 @@ fn swarm(api: &ApiContext, view: &View) -> Swarm {
     {
         let end = record.issued.as_ref().map(|issued| issued.not_after.as_second().unsigned_abs());
         swarm.certificates.push(([record.host.to_string(), word(record.state(api.node.now()))], end));
+    }
+    for status in mesh_volume::Registry::new(view).standbys(api.node.now()) {
+        let age = status.copy.map(|copy| copy.age(api.node.now()).as_secs().unsigned_abs());
+        swarm.standbys.extend(status.slot.map(|slot| (slot.to_string(), age, status.is_late)));
     }
     swarm
 }

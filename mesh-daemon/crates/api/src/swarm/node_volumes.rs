@@ -14,7 +14,7 @@ use mesh_control::find;
 use mesh_model::id::NodeId;
 use mesh_model::node::{Node, NodeState};
 use mesh_store::{Key, Tables};
-use mesh_volume::{Registry, VolumeState};
+use mesh_volume::{Registry, StandbyStatus, VolumeState};
 use tokio::time::{Instant, timeout_at};
 
 use crate::http::error::Error;
@@ -55,14 +55,22 @@ pub(crate) async fn list(State(api): Api, params: Params) -> Result<Json<Vec<typ
 }
 
 /// A node with the volumes that the swarm has recorded there.
-fn recorded(registry: &Registry, node: &Node) -> types::NodeVolumes {
+fn recorded(registry: &Registry, node: &Node, standbys: &[(StandbyStatus, types::Standby)]) -> types::NodeVolumes {
     let volume = |it: &Arc<mesh_model::volume::Volume>| types::Volume {
         name: it.source.clone(),
         state: registry.state(it).as_str().to_owned(),
         services: registry.services_of(it).into_iter().map(str::to_owned).collect(),
+        standby: standbys.iter().find(|(status, _)| status.volume.id == it.id).map(|(_, shown)| shown.clone()),
         ..types::Volume::default()
     };
     let mut recorded = Vec::from_iter(registry.volumes().by_key(Key::Node(node.id)).map(volume));
+    let kept = standbys.iter().filter(|(status, _)| status.copy.as_ref().is_some_and(|copy| copy.node == node.id));
+    recorded.extend(kept.map(|(status, shown)| types::Volume {
+        name: status.volume.standby_name(),
+        state: types::STANDBY_STATE.to_owned(),
+        standby: Some(shown.clone()),
+        ..types::Volume::default()
+    }));
     for (source, service) in registry.unclaimed_data(node.id) {
         match recorded.iter_mut().find(|known| known.name == source) {
             Some(known) => known.services.push(service.to_owned()),
@@ -90,8 +98,19 @@ async fn of_nodes(api: &ApiContext, view: &Tables, nodes: Vec<Arc<Node>>, is_ask
         services.into_iter().for_each(|service| registry.record(service));
     }
     let (end, registry) = (Instant::now() + LIST_TIMEOUT, &registry);
+    let standbys = &Vec::from_iter(registry.standbys(api.node.now()).into_iter().map(|status| {
+        let shown = types::Standby {
+            replica: status.slot.as_ref().map(ToString::to_string).unwrap_or_default(),
+            node: status.copy.as_ref().map(|copy| copy.hostname.clone()).unwrap_or_default(),
+            age_seconds: status.copy.as_ref().map(|copy| copy.age(api.node.now()).as_secs()),
+            is_late: status.is_late,
+            error: status.error.clone(),
+            ..types::Standby::default()
+        };
+        (status, shown)
+    }));
     let asked = stream::iter(nodes).map(|node| async move {
-        let mut all = recorded(registry, &node);
+        let mut all = recorded(registry, &node, standbys);
         match timeout_at(end.min(Instant::now() + NODE_TIMEOUT), of_node(api, &node, is_asked)).await {
             Ok(Ok(volumes)) => all.volumes = volumes,
             Ok(Err(error)) => all.error = error.to_string(),
@@ -100,6 +119,7 @@ async fn of_nodes(api: &ApiContext, view: &Tables, nodes: Vec<Arc<Node>>, is_ask
         for volume in &mut all.volumes {
             if let Some(known) = all.recorded.iter().find(|it| it.name == volume.name) {
                 (volume.state, volume.services) = (known.state.clone(), known.services.clone());
+                volume.standby.clone_from(&known.standby);
             }
         }
         all

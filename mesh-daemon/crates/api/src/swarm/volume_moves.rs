@@ -9,11 +9,13 @@ use mesh_control::find;
 use mesh_model::id::{NodeId, VolumeMoveId};
 use mesh_model::node::Node;
 use mesh_model::service::Service;
+use mesh_model::standby::{Standby, StandbyCopy};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
+use mesh_model::volume::Volume;
 use mesh_model::volume_move::{MovePhase, VolumeMove};
-use mesh_store::Tables;
-use mesh_volume::{Change, Question, Registry, Slot};
+use mesh_store::{Tables, Tx};
+use mesh_volume::{Change, Promotion, Question, Registry, Slot};
 
 use crate::http::error::Error;
 use crate::http::query::Params;
@@ -123,7 +125,15 @@ pub(crate) async fn choose(
     let slot = slot_in(&view)?;
     let question = Question { prefixes: slot.volumes().cloned().collect(), homes: Vec::new() };
     let found = api.nodes().survey(&api.store()?.view(), &question).await;
+    // Nothing is promoted for a choice that would be refused.
+    Registry::new(&view).choose_node(&slot, &node, &found).map_err(Error::precondition)?;
+    let promotion = Registry::new(&view).promotion(&slot, node.id, &found);
+    let promoted = match &promotion {
+        Some(promotion) => Some(promote(&api, promotion, &node).await?),
+        None => None,
+    };
     api.update(|tx| {
+        promotion.iter().try_for_each(|promotion| change_standby(tx, promotion, |standby| standby.replace(None)))?;
         let mut registry = Registry::new(tx);
         let stopped = registry.choose_node(&slot_in(tx)?, &node, &found).map_err(Error::precondition)?;
         Change::apply_all(&registry.take_changes(), tx)?;
@@ -137,10 +147,38 @@ pub(crate) async fn choose(
     })
     .await?;
     let copies = found.copies.get(&node.id);
-    let empty =
-        slot.volumes().filter(|name| copies.is_some_and(|all| !all.iter().any(|it| it.name == **name && it.has_files)));
+    let is_promoted = |name: &&String| promoted.as_ref().is_some_and(|copy| copy.volumes.contains(name));
+    let is_empty = |name: &&String| copies.is_some_and(|all| !all.iter().any(|it| it.name == **name && it.has_files));
+    let empty = slot.volumes().filter(|name| !is_promoted(name) && is_empty(name));
     let warnings = empty.map(|name| format!("WARNING: node {} has no files in volume {name}", node.name()));
-    Ok(Json(types::Updated { warnings: Some(warnings.collect()), ..types::Updated::default() }))
+    let origin = promoted.as_ref().map(|copy| {
+        let (age, time) = (copy.age(api.node.now()), copy.taken_at);
+        format!("{slot} starts from its standby copy of {time:.0}, which is {age:#} old. Later writes stay in the former copy")
+    });
+    Ok(Json(types::Updated { warnings: Some(warnings.chain(origin).collect()), ..types::Updated::default() }))
+}
+
+/// Returns the copy as its node has it. If that has none, a repetition of the choice takes what the node has.
+async fn promote(api: &ApiContext, promotion: &Promotion, node: &Node) -> Result<StandbyCopy, Error> {
+    let name = node.name();
+    let answer = api.nodes().promote_standby(node.id, promotion.set.clone()).await;
+    match answer
+        .map_err(|error| Error::unavailable(format!("node {name} cannot promote its standby copy: {}", error.text)))?
+    {
+        Some(copy) => Ok(copy),
+        None => {
+            // Whatever is left of it stays on the node.
+            api.update(|tx| change_standby(tx, promotion, |standby| standby.copy = None)).await?;
+            Err(Error::bad(format!(
+                "node {name} no longer has the standby copy {}: repeat the command only to start with whatever else it has",
+                promotion.set.name
+            )))
+        }
+    }
+}
+
+fn change_standby(tx: &mut Tx, promotion: &Promotion, change: fn(&mut Standby)) -> Result<(), Error> {
+    Ok(tx.modify::<Volume>(promotion.of, |volume| volume.standby.iter_mut().for_each(change))?)
 }
 
 fn node_name(view: &Tables, id: NodeId) -> String {

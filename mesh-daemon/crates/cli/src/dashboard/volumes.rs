@@ -63,13 +63,14 @@ pub(super) fn render(records: &Records, sizes: Option<&Sizes>) -> Vec<Value> {
         for volume in node.recorded.iter().chain(found.iter().filter(is_other)) {
             let usage =
                 found.iter().find(|it| it.name == volume.name).map(|it| it.usage_data.clone().unwrap_or_default());
-            if usage.is_some() || !volume.services.is_empty() {
+            if usage.is_some() || !volume.services.is_empty() || volume.standby.is_some() {
                 let is_old_copy = volume.state.is_empty() && volume.name.contains(OLD_COPY);
                 rows.push(json!({
                     "name": volume.name,
                     "node": node.node,
                     "state": if is_old_copy { "old copy" } else { &volume.state },
                     "services": volume.services,
+                    "standby": volume.standby,
                     "bytes": usage.as_ref().map(|it| it.size).filter(|size| *size >= 0),
                     "isPartial": usage.is_some_and(|it| it.partial),
                 }));

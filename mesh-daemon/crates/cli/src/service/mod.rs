@@ -339,6 +339,7 @@ fn ps(client: &Client, names: &[String], style: &task::PsStyle) -> Result<()> {
         );
         let own: Vec<types::Task> = client.get(&format!("/tasks{}", filters(&wanted)))?;
         states.extend(last_move(client, &service, &own));
+        states.extend(crate::volume::standby_states(client, &service));
         tasks.extend(own);
         Ok(())
     });

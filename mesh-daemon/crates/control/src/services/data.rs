@@ -7,6 +7,7 @@ use mesh_model::container::{Mount, MountKind};
 use mesh_model::home::{VOLUMES_LABEL, is_disk};
 use mesh_model::id::ServiceId;
 use mesh_model::service::{Service, ServiceMode, ServiceSpec, UpdateOrder};
+use mesh_model::standby::{self, STANDBY_LABEL};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{Key, Tables, Tx, node_matches};
@@ -17,11 +18,34 @@ use crate::Error;
 
 /// Refuses two writers for a service that has said that it keeps data. One that has them already can still be scaled.
 pub(super) fn check(spec: &ServiceSpec, current: Option<&Service>) -> Result<(), Error> {
+    check_standby(spec)?;
     let fault = |spec: &ServiceSpec| two_writers(spec).filter(|_| spec.waits());
     let is_new = |why: &String| current.and_then(|service| fault(&service.spec)).as_ref() != Some(why);
     fault(spec)
         .filter(is_new)
         .map_or(Ok(()), |why| Err(Error::invalid(format!("{VOLUMES_LABEL}=wait allows one writer, but {why}"))))
+}
+
+/// Refuses the label of a standby copy where it would keep none.
+fn check_standby(spec: &ServiceSpec) -> Result<(), Error> {
+    let is_plain = |mount: &Mount| mount.kind == MountKind::Volume && mount.location()[1].is_empty();
+    let why = match standby::interval(&spec.annotations.labels).map_err(Error::invalid)? {
+        None => return Ok(()),
+        Some(_) if !matches!(spec.mode, ServiceMode::Replicated { .. }) => "it is global or a job".to_owned(),
+        Some(_) if !spec.keeps_data() => format!("its label {VOLUMES_LABEL} lets it start without its data"),
+        Some(_) if spec.task.container.shared_writable_mounts().any(is_plain) => return Ok(()),
+        Some(_) => "it writes to no named volume without options".to_owned(),
+    };
+    Err(Error::invalid(format!("service {} cannot have the label {STANDBY_LABEL}: {why}", spec.annotations.name)))
+}
+
+/// Refuses that label while a manager would ignore it.
+pub(super) fn check_standby_format(view: &Tables, spec: &ServiceSpec) -> Result<(), Error> {
+    let Some(cluster) = view.cluster().filter(|_| spec.annotations.labels.contains_key(STANDBY_LABEL)) else {
+        return Ok(());
+    };
+    let allowed = cluster.may_write(standby::FORMAT, view.nodes().iter().map(AsRef::as_ref));
+    allowed.map_err(|why| Error::invalid(format!("label {STANDBY_LABEL} cannot be used: {why}")))
 }
 
 /// Stores what a service that has just got its spec says about its volumes, or refuses it. Returns the warning of the survey.

@@ -11,13 +11,15 @@ use mesh_model::service::{
     AFFINITY_LABEL, BALANCING_LABEL, DISCOVERY_LABEL, KEPT_LABEL, KEYS_LABEL, NEW_FLOWS_LABEL, OWN_LABELS, PORT_LABEL,
     REBALANCE_LABEL, RETURN_LABEL, STACK_LABEL, Service, ServiceSpec, lost_entries,
 };
+use mesh_model::standby::STANDBY_LABEL;
 use mesh_model::{autoscale, extension, schedule};
 
 use crate::Error;
 
 /// The labels of a service that have no further part in their names.
-const PLAIN: [&str; 13] = [
+const PLAIN: [&str; 14] = [
     VOLUMES_LABEL,
+    STANDBY_LABEL,
     REBALANCE_LABEL,
     BALANCING_LABEL,
     AFFINITY_LABEL,

@@ -24,6 +24,7 @@ pub(super) fn check(view: &Tables, spec: &ServiceSpec, current: Option<&Service>
     conflicts::check_listeners(view, spec, current)?;
     autoscale::check(spec, current)?;
     data::check(spec, current)?;
+    data::check_standby_format(view, spec)?;
     extensions::check(spec)?;
     https::check_alone(spec, current)?;
     schedule::check(spec, current)?;

@@ -2,20 +2,23 @@
 
 use std::collections::BTreeSet;
 
+use jiff::Timestamp;
 use mesh_base::finding::Finding;
 use mesh_deployment::condition::whereabouts;
 use mesh_model::node::{Node, NodeState, Role};
 use mesh_model::reason::Reason;
 use mesh_model::state::TaskState;
 use mesh_store::Tables;
+use mesh_volume::Registry;
 
+use super::standby;
 use crate::service_findings::listed;
 
 /// The name of the check of a node's presence.
 pub(super) const CHECK: &str = "node";
 
 /// The finding of a node that is down or disconnected.
-pub(super) fn finding(view: &Tables, node: &Node) -> Finding {
+pub(super) fn finding(view: &Tables, node: &Node, now: Timestamp) -> Finding {
     let name = node.name_or_id();
     let stranded = view.services().iter().filter(|service| whereabouts::stranded_on(view, service) == Some(node.id));
     let stranded = BTreeSet::from_iter(stranded.map(|service| service.spec.annotations.name.clone()));
@@ -32,7 +35,11 @@ pub(super) fn finding(view: &Tables, node: &Node) -> Finding {
         }
     }
     let mut fix = "bring it back; if its host is up, `meshctl doctor` there tells why it does not answer".to_owned();
-    if is_down {
+    let standbys = Registry::new(view).standbys(now).into_iter().filter(|status| status.volume.node == node.id);
+    let promotions = Vec::from_iter(standbys.filter_map(|status| standby::advice(&status, now)));
+    if is_down && !promotions.is_empty() {
+        fix += &format!(". Otherwise {}", promotions.join(". "));
+    } else if is_down {
         let demotion =
             if node.spec.role == Role::Manager { format!("`meshctl node demote {name}` and ") } else { String::new() };
         fix += &format!(". If it is lost for good, run {demotion}`meshctl node rm {name}`");

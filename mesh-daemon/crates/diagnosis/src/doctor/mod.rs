@@ -7,6 +7,7 @@ pub mod nodes;
 mod probes;
 pub mod services;
 pub mod sites;
+pub mod standby;
 mod swarm;
 #[cfg(test)]
 mod tests;

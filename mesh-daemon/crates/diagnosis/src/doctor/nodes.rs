@@ -65,7 +65,7 @@ pub fn judge(view: &Tables, examiner: Examiner<'_>, answers: Vec<Answer<'_>>, no
                 reports.push(report);
             }
             Err(why) => {
-                findings.push(unreachable_node(view, node, &why));
+                findings.push(unreachable_node(view, node, &why, now));
                 // The fault being probed for may be what lost its report.
                 let is_there = node.status.state == NodeState::Ready;
                 silent.extend(node.vteps.iter().filter(|_| is_there).map(|vtep| (node.name().to_owned(), *vtep)));
@@ -99,9 +99,9 @@ pub fn named(mut findings: Vec<Finding>, node: &str) -> Vec<Finding> {
     findings
 }
 
-fn unreachable_node(view: &Tables, node: &Node, why: &str) -> Finding {
+fn unreachable_node(view: &Tables, node: &Node, why: &str, now: Timestamp) -> Finding {
     if absent_nodes::is_absent(node) {
-        return absent_nodes::finding(view, node);
+        return absent_nodes::finding(view, node, now);
     }
     Finding { node: node.name_or_id(), ..Finding::broken(absent_nodes::CHECK, why, "see its daemon's log") }
 }

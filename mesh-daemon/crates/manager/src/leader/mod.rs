@@ -8,6 +8,7 @@ mod handover;
 mod https;
 mod import;
 mod leases;
+mod link;
 mod maintenance;
 mod moves;
 mod notifications;
@@ -15,6 +16,7 @@ mod presence;
 mod roles;
 mod rotation;
 mod spreading;
+mod standby;
 mod term;
 mod unregistered;
 
@@ -116,6 +118,7 @@ impl Leader {
             self.supervised("the leader's deployments", || deployments::lead(term)),
             self.supervised("the leader's import", || import::lead(term)),
             self.supervised("the leader's moves of volumes", || moves::lead(term)),
+            self.supervised("the leader's standby copies", || standby::lead(term)),
             self.supervised("the leader's changes of roles", || term.run(roles::Roles::new(&self.raft))),
             self.supervised("the leader's rotation of the root CA", || term.run(rotation::RootRotation)),
             self.supervised("the leader's rotation of keys", || term.run(maintenance::KeyRotation)),

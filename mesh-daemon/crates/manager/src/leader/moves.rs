@@ -4,21 +4,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::StreamExt as _;
 use mesh_base::report::chain;
 use mesh_cluster::move_messages::{MoveRequest, MoveStep, Signal};
-use mesh_cluster::rpc::Stream;
 use mesh_control::Error;
 use mesh_model::id::{NodeId, VolumeMoveId};
 use mesh_model::node::NodeState;
 use mesh_model::volume_move::{MovePhase, MoveProgress, VolumeMove};
-use mesh_requests::queue;
+use mesh_requests::Channel;
 use mesh_store::{Kind, WatchEvent};
 use mesh_volume::Registry;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::link::{Failure, Link};
 use super::term::{Duty, Next, Term, Wake};
 
 /// A move fails when so many connections have broken.
@@ -33,20 +30,6 @@ const SILENCE_TIMEOUT: Duration = Duration::from_mins(2);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const TIDY_DELAY: Duration = Duration::from_secs(3);
-
-enum Failure {
-    /// Another attempt may succeed.
-    Broken(String),
-    /// A node cannot go on.
-    Refused(String),
-}
-
-/// A stream to a node.
-struct Link {
-    node: String,
-    down: mpsc::Sender<Bytes>,
-    up: Stream<Bytes>,
-}
 
 /// The duty to take one move to its end.
 struct Moving {
@@ -292,47 +275,6 @@ impl Driver<'_> {
             step,
             target,
         };
-        let (down, messages) = queue();
-        let name = node.name().to_owned();
-        match self.term.nodes.move_step(node.id, request, messages).await {
-            Ok(up) => Ok(Link { node: name, down, up }),
-            Err(error) => Err(Failure::Broken(format!("node {name}: {}", error.text))),
-        }
-    }
-}
-
-impl Link {
-    /// Cancel-safe.
-    async fn next(&mut self) -> Result<Bytes, Failure> {
-        let node = &self.node;
-        match self.up.next().await {
-            Some(Ok(message)) => match Signal::decode(&message) {
-                Some(Signal::Failed(why)) => Err(Failure::Refused(format!("node {node}: {why}"))),
-                Some(_) | None => Ok(message),
-            },
-            Some(Err(error)) => Err(Failure::Broken(format!("node {node}: {}", error.text))),
-            None => Err(Failure::Broken(format!("node {node} has closed the connection"))),
-        }
-    }
-
-    async fn signal(&mut self) -> Result<Signal, Failure> {
-        Signal::decode(&self.next().await?).ok_or_else(|| self.out_of_turn())
-    }
-
-    async fn done(&mut self) -> Result<(), Failure> {
-        if let Signal::Done = self.signal().await? { Ok(()) } else { Err(self.out_of_turn()) }
-    }
-
-    /// Ends only if the node says anything.
-    async fn silence(&mut self) -> Failure {
-        self.next().await.err().unwrap_or_else(|| self.out_of_turn())
-    }
-
-    async fn send(&mut self, message: Bytes) -> Result<(), Failure> {
-        if self.down.send(message).await.is_ok() { Ok(()) } else { Err(self.silence().await) }
-    }
-
-    fn out_of_turn(&self) -> Failure {
-        Failure::Refused(format!("node {} has sent a message out of turn", self.node))
+        Link::open(self.term, &node, &Channel::VolumeMove(request)).await
     }
 }

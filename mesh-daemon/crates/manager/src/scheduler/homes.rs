@@ -136,7 +136,7 @@ fn hold_homes(registry: &Registry, nodes: &mut [Candidate]) {
 fn at_home(registry: &Registry, nodes: &mut [Candidate], task: &Task, slot: &Slot, data: &Place) -> Option<Decision> {
     let (filters, (home, name)) = (Filters::new(task), data.homes.first()?);
     let wait = |obstacle| {
-        let fix = fix(slot, name, &obstacle);
+        let fix = fix(registry, slot, name, &obstacle);
         Decision::Wait { task: task.id, reason: Reason::WaitsForHome { node: name.clone(), obstacle, fix } }
     };
     // Among equal copies a slot keeps its own, and replicas spread.
@@ -174,8 +174,13 @@ fn at_home(registry: &Registry, nodes: &mut [Candidate], task: &Task, slot: &Slo
 }
 
 /// What ends a wait that does not end by itself.
-fn fix(slot: &Slot, node: &str, obstacle: &Obstacle) -> String {
-    let give_up = format!("give its data up with {}", slot.choice());
+fn fix(registry: &Registry, slot: &Slot, node: &str, obstacle: &Obstacle) -> String {
+    // The text is stored, so it has the time of the copy and not its age.
+    let from_standby = registry.standby_of(slot, jiff::Timestamp::MIN).and_then(|standby| {
+        let (choice, taken_at) = (standby.choice()?, standby.copy?.taken_at);
+        Some(format!("start from its standby copy of {taken_at:.0} with {choice}, which loses the later writes"))
+    });
+    let give_up = from_standby.unwrap_or_else(|| format!("give its data up with {}", slot.choice()));
     let or = slot
         .volumes()
         .next()

@@ -10,6 +10,7 @@ use mesh_images::{BlobSource, Credentials, Described, Digest, Export, ImageDetai
 use mesh_model::container::ContainerSpec;
 use mesh_model::id::TaskId;
 use mesh_model::kept_log::{KeptLog, LogAuthor, LogScope};
+use mesh_model::standby::{StandbyCopy, StandbyRequest, StandbySet};
 use tokio::sync::watch;
 
 use super::lsm::{AppArmor, Selinux};
@@ -358,6 +359,15 @@ impl LocalVolumes for OciRuntime {
 
     fn import_volume(&self, request: crate::ImportRequest, archive: FileStream) -> RuntimeFuture<'_, Option<String>> {
         Box::pin(self.0.import_volume(request, archive))
+    }
+
+    fn serve_standby(&self, request: StandbyRequest, link: Box<dyn crate::StandbyLink>) -> RuntimeFuture<'_, ()> {
+        Box::pin(self.0.serve_standby(request, link))
+    }
+
+    fn promote_standby(&self, set: StandbySet) -> RuntimeFuture<'_, Option<StandbyCopy>> {
+        let (inner, tokio) = (Arc::clone(&self.0), tokio::runtime::Handle::current());
+        Box::pin(blocking(move || inner.promote_standby(&set, &tokio)))
     }
 
     fn release_volumes(&self, id: &ContainerId) {

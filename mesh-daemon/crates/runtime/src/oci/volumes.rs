@@ -298,7 +298,8 @@ impl Volumes {
 
     fn remove(&self, name: &str) -> Result<(), RuntimeError> {
         let path = self.root.join(name);
-        tree::remove(&path).map_err(RuntimeError::file("remove", &path))
+        let forgotten = mesh_transfer::Standby::new(&path.join(DATA)).forget();
+        forgotten.and_then(|()| tree::remove(&path)).map_err(RuntimeError::file("remove", &path))
     }
 }
 

@@ -193,8 +193,15 @@ fn change_volume(tx: &mut Tx, node: NodeId, source: &str, change: impl FnOnce(&m
     }
     let hostname = tx.nodes().get(node).map(|node| node.name().to_owned()).unwrap_or_default();
     let id = free_id(tx, node, source);
-    let mut volume =
-        Volume { id, meta: Meta::default(), source: source.to_owned(), node, hostname, claims: Vec::new() };
+    let mut volume = Volume {
+        id,
+        meta: Meta::default(),
+        source: source.to_owned(),
+        node,
+        hostname,
+        claims: Vec::new(),
+        standby: None,
+    };
     change(&mut volume);
     tx.create(volume)
 }

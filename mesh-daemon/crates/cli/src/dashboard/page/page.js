@@ -165,6 +165,8 @@ function showVolumes({ volumes, moves, nodes, isStale }) {
     const trouble = nodes.find((node) => node.name === it.node)?.trouble, move = moves.find((open) => open.From === it.node && open.Volumes.includes(it.name));
     if (isStale) return badge('idle', 'unknown');
     if (trouble) return badge(it.services.length ? 'bad' : 'idle', `node: ${trouble}`);
+    if (it.state === 'standby') return [badge(it.standby.IsLate ? 'warn' : 'good', it.standby.IsLate ? 'standby: late' : 'standby'), h('small', {}, `${it.standby.AgeSeconds} s old`)];
+    if (it.state === 'bound' && it.standby?.IsLate) return [badge('warn', 'its standby is late'), h('small', {}, it.standby.Error ?? '')];
     return move ? [badge('live', 'moving'), h('small', {}, moveText(move))] : badge(kinds[it.state] ?? 'idle', it.state || 'no service');
   };
   const all = volumes.filter((it) => [it.name, it.node, ...it.services].some(isWanted)).sort(byName);

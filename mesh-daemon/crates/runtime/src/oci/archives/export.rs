@@ -6,31 +6,22 @@ use std::collections::BTreeSet;
 use std::io::{self, BufWriter, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use mesh_base::report::chain;
-use mesh_transfer::{END_OF_ARCHIVE, Mirror};
+use mesh_transfer::{END_OF_ARCHIVE, Mirror, Standby};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
 use super::super::Inner;
-use super::super::freezer::{MAX_PAUSE, Pause};
-use super::super::gates::{Closure, Subject};
-use super::User;
-use super::scratch::Scratch;
+use super::super::gates::Closure;
+use super::instant::{HOPELESS_PASS, MAX_PASSES, Progress, Volumes, update};
 use crate::{ArchiveError, ExportRequest, Exported, RuntimeError};
 
-/// The passes before the pause end once one is this short, or hardly shorter than the one before.
-const SHORT_PASS: Duration = Duration::from_millis(200);
-const MAX_PASSES: usize = 5;
-/// After a pass of this length, no pause is tried.
-const HOPELESS_PASS: Duration = MAX_PAUSE.saturating_mul(3);
-/// The time for a writer that is starting, and for those that the caller stops.
-const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time for the writers that the caller stops.
 const STOP_TIMEOUT: Duration = Duration::from_mins(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A client that takes nothing for so long is given up.
 const CLIENT_TIMEOUT: Duration = Duration::from_mins(10);
 /// From 128 KiB on, malloc would map fresh pages for each chunk.
@@ -84,111 +75,53 @@ impl Export {
     }
 
     fn export(&mut self) -> Result<(), RuntimeError> {
-        let find =
-            |name: &String| self.inner.plain_volume(name)?.ok_or_else(|| RuntimeError::NoVolume { name: name.clone() });
-        let roots = self.request.volumes.iter().map(find).collect::<Result<Vec<_>, _>>()?;
-        let closure = self.close_volumes();
-        let writers = self.writers()?;
+        let volumes = Volumes::find(Arc::clone(&self.inner), self.client.tokio.clone(), self.request.volumes.clone())?;
+        let closure = volumes.close();
+        if let Some((name, _)) =
+            volumes.names.iter().zip(&volumes.roots).find(|(_, root)| Standby::new(root).has_round())
+        {
+            return Err(ArchiveError::InRound(name.clone()).into());
+        }
+        let writers = volumes.writers()?;
         if writers.is_empty() {
-            return self.send_in_place(roots, closure);
+            return self.send_in_place(volumes.roots, closure);
         }
         drop(closure);
         let written = BTreeSet::from_iter(writers.into_iter().flat_map(|writer| writer.written));
-        self.left_out = written.into_iter().filter(|name| !self.request.volumes.contains(name)).collect();
+        self.left_out = written.into_iter().filter(|name| !volumes.names.contains(name)).collect();
 
         let scratch = self.inner.scratch()?;
-        let mirrors = match mirrors(&roots, &scratch) {
-            Err(RuntimeError::Archive(ArchiveError::NoRoom { .. })) if self.request.stops_writers => {
-                let _closure = self.await_stop()?;
-                return self.send(roots, || Ok(()));
+        let mirrors = volumes.mirrors(&scratch)?;
+        let bytes = if mirrors.iter().all(Mirror::clones) { 0 } else { volumes.measure()? };
+        if !scratch.has_room(bytes)? {
+            if !self.request.stops_writers {
+                return Err(ArchiveError::NoRoom { mib: bytes.div_ceil(1 << 20) }.into());
             }
-            mirrors => mirrors?,
-        };
-        let last_pass = self.catch_up(&roots, &mirrors, &scratch)?;
+            let _closure = self.await_stop(&volumes)?;
+            return self.send(volumes.roots, || Ok(()));
+        }
+        let mut guard = scratch.guard();
+        let mut progress = |bytes| self.client.check().and_then(|()| guard(bytes));
+        let last_pass = volumes.catch_up(MAX_PASSES, |settled| update(&mirrors, settled, &mut progress))?;
+        let last = |progress: Progress<'_>| update(&mirrors, &Vec::new(), progress);
         if self.request.stops_writers {
-            let _closure = self.await_stop()?;
-            update(&mirrors, &mut scratch.guard())?;
-        } else if last_pass > HOPELESS_PASS {
-            return Err(ArchiveError::TooLarge.into());
+            let _closure = self.await_stop(&volumes)?;
+            last(&mut scratch.guard())?;
         } else {
-            self.update_in_pause(&mirrors, &scratch)?;
+            let pause = if last_pass > HOPELESS_PASS { None } else { volumes.paused(&scratch, last)? };
+            let pause_ms = pause.ok_or(ArchiveError::TooLarge)?.as_millis();
+            tracing::info!(volumes = ?volumes.names, pause_ms, "took an instant of volumes");
         }
         self.send(mirrors.iter().map(Mirror::root).collect(), || Ok(()))
     }
 
-    fn close_volumes(&self) -> Closure {
-        self.client.tokio.block_on(self.inner.gates.close(self.request.volumes.iter().cloned().map(Subject::Volume)))
-    }
-
-    fn writers(&self) -> Result<Vec<User>, RuntimeError> {
-        Ok(self.inner.users_of(&self.request.volumes)?.into_iter().filter(|user| user.writes).collect())
-    }
-
-    /// Waits until no writer is in the way, and returns them all.
-    fn writers_once(&self, is_in_the_way: fn(&User) -> bool, limit: Duration) -> Result<Vec<User>, RuntimeError> {
-        let begun = Instant::now();
-        loop {
-            let writers = self.writers()?;
-            match writers.iter().find(|writer| is_in_the_way(writer)) {
-                None => return Ok(writers),
-                Some(writer) if begun.elapsed() > limit || self.client.chunks.is_closed() => {
-                    return Err(ArchiveError::Restless(writer.name.clone()).into());
-                }
-                Some(_) => std::thread::sleep(POLL_INTERVAL),
-            }
-        }
-    }
-
     /// The successors of the writers wait at the gates. If the client dies, they go on.
-    fn await_stop(&mut self) -> Result<Closure, RuntimeError> {
-        let closure = self.close_volumes();
+    fn await_stop(&mut self, volumes: &Volumes) -> Result<Closure, RuntimeError> {
+        let closure = volumes.close();
         self.accept();
-        self.writers_once(|_| true, STOP_TIMEOUT).map(|_| closure)
-    }
-
-    /// Returns the length of the last pass.
-    fn catch_up(&self, roots: &[PathBuf], mirrors: &[Mirror], scratch: &Scratch) -> Result<Duration, RuntimeError> {
-        let (mut guard, mut last) = (scratch.guard(), Duration::MAX);
-        let mut progress = |bytes| self.client.check().and_then(|()| guard(bytes));
-        for _ in 0..MAX_PASSES {
-            let settle = |root: &PathBuf| mesh_transfer::settle(root).map_err(RuntimeError::file("sync", root));
-            let settled = roots.iter().map(settle).collect::<Result<Vec<_>, _>>()?;
-            let begun = Instant::now();
-            for (mirror, settled) in mirrors.iter().zip(settled) {
-                mirror.update(settled, &mut progress).map_err(ArchiveError::Files)?;
-            }
-            let before = std::mem::replace(&mut last, begun.elapsed());
-            if last < SHORT_PASS || last > before / 4 * 3 {
-                break;
-            }
-        }
-        Ok(last)
-    }
-
-    fn update_in_pause(&self, mirrors: &[Mirror], scratch: &Scratch) -> Result<(), RuntimeError> {
-        let _volumes = self.close_volumes();
-        let writers = self.writers_once(|writer| writer.is_starting, START_TIMEOUT)?;
-        let ids = BTreeSet::from_iter(writers.into_iter().map(|writer| writer.id));
-        let groups = ids.iter().map(|id| self.inner.freezer_of(id)).collect::<Option<Vec<_>>>();
-        let groups = groups.ok_or_else(|| ArchiveError::NoPause("the host has no cgroup freezer".to_owned()))?;
-        let _alone = self.inner.archives.pausing.lock();
-        let _containers = self.client.tokio.block_on(self.inner.gates.close(ids.into_iter().map(Subject::Container)));
-
-        let pause = Pause::begin(&self.inner.options.shim, groups);
-        let pause = pause.map_err(|error| ArchiveError::NoPause(error.to_string()))?.ok_or(ArchiveError::TooLarge)?;
-        let mut guard = scratch.guard();
-        let mut progress = |bytes| if pause.is_over() { Err(io::ErrorKind::TimedOut.into()) } else { guard(bytes) };
-        let updated = update(mirrors, &mut progress);
-        match (updated, pause.end()) {
-            (Ok(()), Some(length)) => {
-                tracing::info!(volumes = ?self.request.volumes, pause_ms = length.as_millis(), "took an instant of volumes");
-                Ok(())
-            }
-            (Err(ArchiveError::Files(error)), _) if error.kind() != io::ErrorKind::TimedOut => {
-                Err(ArchiveError::Files(error).into())
-            }
-            _ => Err(ArchiveError::TooLarge.into()),
-        }
+        volumes
+            .writers_once(|_| true, |waited| waited > STOP_TIMEOUT || self.client.chunks.is_closed())
+            .map(|_| closure)
     }
 
     /// A container may start meanwhile, since no service must wait for a slow client. That ends the export.
@@ -215,26 +148,6 @@ impl Export {
         let ended = out.write_all(&END_OF_ARCHIVE).and_then(|()| out.flush());
         ended.map_err(RuntimeError::file("send", "the archive".as_ref()))
     }
-}
-
-fn mirrors(roots: &[PathBuf], scratch: &Scratch) -> Result<Vec<Mirror>, RuntimeError> {
-    let (mut mirrors, mut bytes) = (Vec::new(), 0);
-    for (number, root) in roots.iter().enumerate() {
-        let mirror = Mirror::new(root, &scratch.path.join(number.to_string())).map_err(ArchiveError::Files)?;
-        if !mirror.clones() {
-            bytes += mesh_transfer::measure(root).map_err(RuntimeError::file("measure", root))?.bytes;
-        }
-        mirrors.push(mirror);
-    }
-    if bytes > scratch.room().map_err(RuntimeError::file("measure", &scratch.path))? {
-        return Err(ArchiveError::NoRoom { mib: bytes.div_ceil(1 << 20) }.into());
-    }
-    Ok(mirrors)
-}
-
-/// The last pass.
-fn update(mirrors: &[Mirror], progress: &mut dyn FnMut(u64) -> io::Result<()>) -> Result<(), ArchiveError> {
-    Ok(mirrors.iter().try_for_each(|mirror| mirror.update(None, progress))?)
 }
 
 impl Client {

@@ -47,6 +47,11 @@ impl Inner {
         .await
     }
 
+    /// The name of a volume for the files that another has had until now.
+    pub(super) fn name_for_former(&self, name: &str) -> String {
+        format!("{name}.replaced-{}", (self.clock)().strftime("%Y%m%d-%H%M%S"))
+    }
+
     /// Returns whether the volume has files.
     fn check_import(&self, ImportRequest { volume, replaces, .. }: &ImportRequest) -> Result<bool, RuntimeError> {
         let has_files = self.plain_volume(volume)?.is_some_and(|data| volume_marks::has_files(&data));
@@ -59,9 +64,7 @@ impl Inner {
 
     fn install(&self, request: &ImportRequest, scratch: &Scratch) -> Result<Option<String>, RuntimeError> {
         let (name, root) = (&request.volume, &self.volumes.root);
-        let former = self
-            .check_import(request)?
-            .then(|| format!("{name}.replaced-{}", (self.clock)().strftime("%Y%m%d-%H%M%S")));
+        let former = self.check_import(request)?.then(|| self.name_for_former(name));
         self.volumes.make(name, &VolumeSpec::default())?;
         let data = root.join(name).join(DATA);
         let installed = match former.as_ref().map(|former| root.join(former)) {
@@ -77,7 +80,7 @@ impl Inner {
 }
 
 /// Renames durably.
-fn rename(from: &Path, to: &Path, flags: RenameFlags) -> io::Result<()> {
+pub(super) fn rename(from: &Path, to: &Path, flags: RenameFlags) -> io::Result<()> {
     renameat_with(CWD, from, CWD, to, flags)?;
     [to, from].into_iter().filter_map(Path::parent).try_for_each(|parent| File::open(parent)?.sync_all())
 }

@@ -1,31 +1,40 @@
-//! Exports and imports volumes as tar archives. docs/design/volumes.md says what makes an export one instant.
+//! Takes instants of volumes, for tar archives and for standby copies. docs/design/volumes.md says what makes an instant.
 
 mod export;
 mod import;
+mod instant;
 mod scratch;
+mod standby_source;
+mod standby_target;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use mesh_model::standby::StandbyRequest;
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::state_dir::{Phase, StateDir};
-use super::{Inner, details, freezer};
-use crate::{ArchiveError, ContainerId, RuntimeError, State};
+use super::{Inner, blocking, details, freezer};
+use crate::{ArchiveError, ContainerId, RuntimeError, StandbyLink, State};
 
 /// The exports and imports of a node at a time. Each has a thread, and may have a copy of its volumes.
 const MAX_JOBS: usize = 8;
+/// The standby copies that a node sends or keeps. Each has a thread.
+const MAX_STANDBYS: usize = 64;
 
 /// What the exports and imports of a node have in common.
 pub(super) struct Shared {
     jobs: Arc<Semaphore>,
+    standbys: Arc<Semaphore>,
     /// A container may write to the volumes of two exports, and the end of one pause would end the other.
     pausing: parking_lot::Mutex<()>,
 }
 
 impl Default for Shared {
     fn default() -> Self {
-        Self { jobs: Arc::new(Semaphore::new(MAX_JOBS)), pausing: parking_lot::Mutex::default() }
+        let [jobs, standbys] = [MAX_JOBS, MAX_STANDBYS].map(|count| Arc::new(Semaphore::new(count)));
+        Self { jobs, standbys, pausing: parking_lot::Mutex::default() }
     }
 }
 
@@ -42,11 +51,32 @@ struct User {
 
 impl Inner {
     /// Undoes what an earlier daemon has left in the middle of an export or import. Nothing else freezes a container.
-    pub(super) fn clean_up_archives(&self) -> Result<(), RuntimeError> {
+    pub(super) fn clean_up_archives(self: &Arc<Self>) -> Result<(), RuntimeError> {
         let groups = self.directories()?.into_iter().filter_map(|directory| self.freezer_of(&directory.id()));
         groups.for_each(|group| freezer::thaw(&group));
         self.remove_old_scratch();
+        self.finish_rounds();
         Ok(())
+    }
+
+    pub(super) async fn serve_standby(
+        self: &Arc<Self>,
+        request: StandbyRequest,
+        mut link: Box<dyn StandbyLink>,
+    ) -> Result<(), RuntimeError> {
+        let permit = Arc::clone(&self.archives.standbys).try_acquire_owned();
+        let permit = permit.map_err(|_| ArchiveError::TooManyStandbys(MAX_STANDBYS))?;
+        let (inner, tokio) = (Arc::clone(self), Handle::current());
+        blocking(move || {
+            let _permit = permit;
+            match request {
+                StandbyRequest::Send(set) => {
+                    standby_source::serve(instant::Volumes::find(inner, tokio, set.volumes)?, &mut *link)
+                }
+                StandbyRequest::Keep(set, bytes) => inner.keep_standby(&set, bytes, &mut *link, &tokio),
+            }
+        })
+        .await
     }
 
     fn freezer_of(&self, id: &ContainerId) -> Option<PathBuf> {

@@ -42,8 +42,12 @@ impl Inner {
 }
 
 impl Scratch {
+    pub(super) fn has_room(&self, bytes: u64) -> Result<bool, RuntimeError> {
+        Ok(bytes <= self.room().map_err(RuntimeError::file("measure", &self.path))?)
+    }
+
     /// The bytes that may still be written.
-    pub(super) fn room(&self) -> io::Result<u64> {
+    fn room(&self) -> io::Result<u64> {
         let disk = rustix::fs::statvfs(&self.path)?;
         let reserve = MAX_RESERVE_BYTES.min(disk.f_blocks.saturating_mul(disk.f_frsize) / 20);
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(reserve))

@@ -1,0 +1,259 @@
+//! Which slots have a standby copy, on which node, when it is late, and when a choice of the user promotes it.
+//!
+//! A standby copy is no copy for [`place`](super::place()): it has another name, so no task starts with it until the user has chosen it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::{SignedDuration, Timestamp};
+use mesh_model::id::{NodeId, VolumeId};
+use mesh_model::node::{Availability, Node, NodeState};
+use mesh_model::standby::{self, Standby, StandbyCopy, StandbySet};
+use mesh_model::volume::{Claim, ClaimState, Volume};
+
+use super::moves::MAX_VOLUMES;
+use super::slot::{Kind, is_live, slots};
+use super::{Registry, Slot, Survey};
+
+/// A copy is late this long after its interval, or a quarter of the interval if that is more.
+const MIN_GRACE: Duration = Duration::from_mins(1);
+/// A copy on a node that is away is replaced this long after its interval. A reboot takes less.
+const REPLACEMENT_DELAY: Duration = Duration::from_mins(5);
+
+/// A slot that is to have a standby copy.
+pub struct Wish {
+    /// The slot.
+    pub slot: Slot,
+    /// The time between two instants.
+    pub interval: Duration,
+    /// Its first volume, which has the record.
+    pub volume: Arc<Volume>,
+}
+
+/// The way of a round.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Route {
+    /// The node with the volumes.
+    pub from: NodeId,
+    /// The node that keeps their copy.
+    pub to: NodeId,
+    /// The volumes.
+    pub set: StandbySet,
+}
+
+/// What users are told of a standby.
+pub struct StandbyStatus {
+    /// The volume that has the record.
+    pub volume: Arc<Volume>,
+    /// None if no slot asks for it any more, so that it is not renewed.
+    pub slot: Option<Slot>,
+    /// None if there is none on another node.
+    pub copy: Option<StandbyCopy>,
+    /// Whether it should have been renewed by now.
+    pub is_late: bool,
+    /// Why the last round has failed; empty if it has not.
+    pub error: String,
+}
+
+/// What a node has to do before a slot can start from its standby copy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Promotion {
+    /// The volume that has the record.
+    pub of: VolumeId,
+    /// The volumes that get their names.
+    pub set: StandbySet,
+}
+
+impl StandbyStatus {
+    /// The command that promotes it.
+    #[must_use]
+    pub fn choice(&self) -> Option<String> {
+        Some(format!("`meshctl volume choose {} --node {}`", self.slot.as_ref()?, self.copy.as_ref()?.hostname))
+    }
+}
+
+impl Registry {
+    /// The volumes whose standby the leader has to renew or to remove.
+    #[must_use]
+    pub fn kept_standbys(&self) -> Vec<VolumeId> {
+        let labelled =
+            self.services().iter().filter(|it| it.spec.annotations.labels.contains_key(standby::STANDBY_LABEL));
+        let wished = labelled.flat_map(|service| slots(service)).filter_map(|slot| self.wish_of(slot));
+        let recorded = self.volumes().iter().filter(|volume| volume.standby.is_some() && self.has_standby_work(volume));
+        wished.map(|wish| wish.volume.id).chain(recorded.map(|volume| volume.id)).collect()
+    }
+
+    /// Whether it is one of those.
+    #[must_use]
+    pub fn has_standby_work(&self, volume: &Volume) -> bool {
+        let has_spare = volume.standby.as_ref().is_some_and(|standby| !standby.spare.is_empty());
+        has_spare || self.standby_wish(volume).is_some() || self.is_standby_obsolete(volume)
+    }
+
+    /// The wish whose record a volume has. That of a slot which is scaled away goes on, and costs nothing.
+    #[must_use]
+    pub fn standby_wish(&self, volume: &Volume) -> Option<Wish> {
+        let wishes = volume.claims.iter().filter_map(|claim| self.wish_of(self.claimant(volume, claim)?));
+        wishes.filter(|wish| wish.volume.id == volume.id).min_by_key(|wish| wish.interval)
+    }
+
+    fn wish_of(&self, slot: Slot) -> Option<Wish> {
+        let interval = standby::interval(&self.services().get(slot.service_id?)?.spec.annotations.labels).ok()??;
+        let volume = Arc::clone(self.held(&slot.user, written(&slot).next()?)?.0);
+        Some(Wish { slot, interval, volume })
+    }
+
+    /// Whether a standby may go: its volume is well, and in the use of a slot that has lost the label, or has its standby elsewhere.
+    /// In each other case it may be all that is left of the data.
+    #[must_use]
+    pub fn is_standby_obsolete(&self, volume: &Volume) -> bool {
+        let is_served = |claim: &Claim| {
+            let slot = self.claimant(volume, claim).filter(|_| claim.state == ClaimState::Bound && !claim.is_missing);
+            let has_copy = |wish: Wish| wish.volume.standby.as_ref().is_some_and(|standby| standby.copy.is_some());
+            slot.is_some_and(|slot| !slot.is_job() && self.wish_of(slot).is_none_or(has_copy))
+        };
+        volume.standby.is_some()
+            && self.is_ready(volume.node)
+            && self.standby_wish(volume).is_none()
+            && volume.claims.iter().any(is_served)
+    }
+
+    /// The way of the next round. A copy stays on its node while that is fit, and a first copy on `begun`.
+    ///
+    /// # Errors
+    /// Why there can be no round now.
+    pub fn standby_route(
+        &self,
+        wish: &Wish,
+        begun: Option<NodeId>,
+        avoided: &BTreeSet<NodeId>,
+        now: Timestamp,
+    ) -> Result<Route, String> {
+        self.check_source(wish)?;
+        let set = StandbySet { name: wish.volume.standby_name(), volumes: written(&wish.slot).cloned().collect() };
+        let is_eligible = |node: &&Arc<Node>| {
+            let has_own =
+                |name: &String| self.on(node.id, name).is_some_and(|own| self.current_claims(own).next().is_some());
+            node.id != wish.volume.node
+                && node.spec.availability != Availability::Drain
+                && wish.slot.allows(node)
+                && !avoided.contains(&node.id)
+                && !set.volumes.iter().any(has_own)
+        };
+        let copy = wish.volume.standby.as_ref().and_then(|standby| standby.copy.as_ref());
+        let to = match copy.and_then(|copy| Some((copy, self.nodes().get(copy.node).filter(is_eligible)?))) {
+            Some((_, node)) if self.is_ready(node.id) => Some(node.id),
+            Some((copy, node)) if !is_older(copy.taken_at, wish.interval + REPLACEMENT_DELAY, now) => {
+                return Err(format!("node {} does not answer", node.name()));
+            }
+            Some(_) | None => {
+                let fit = self.nodes().iter().filter(is_eligible).filter(|node| node.takes_tasks());
+                let fit = Vec::from_iter(fit.map(|node| node.id));
+                begun.filter(|begun| fit.contains(begun)).or_else(|| self.least_used(fit, wish.volume.id))
+            }
+        };
+        let none = || "no other node is ready, active and within the service's constraints".to_owned();
+        Ok(Route { from: wish.volume.node, to: to.ok_or_else(none)?, set })
+    }
+
+    /// Among equals each volume takes another, so that standbys which begin together spread.
+    fn least_used(&self, nodes: Vec<NodeId>, volume: VolumeId) -> Option<NodeId> {
+        let used =
+            Vec::from_iter(self.volumes().iter().filter_map(|it| Some(it.standby.as_ref()?.copy.as_ref()?.node)));
+        nodes
+            .into_iter()
+            .min_by_key(|node| (used.iter().filter(|it| *it == node).count(), node.to_u128() ^ volume.to_u128()))
+    }
+
+    /// A round must not replace the standby by files that are not the slot's data, nor pass a part of that for the whole.
+    fn check_source(&self, Wish { slot, volume, .. }: &Wish) -> Result<(), String> {
+        if !self.is_ready(volume.node) {
+            return Err(format!("node {} does not answer", self.hostname(volume)));
+        }
+        if written(slot).count() > MAX_VOLUMES {
+            return Err(format!("it has more than {MAX_VOLUMES} volumes"));
+        }
+        for source in slot.sources.iter().filter(|source| source.is_writable()) {
+            let Some((own, claim)) = self.held(&slot.user, &source.name) else { continue };
+            let name = &source.name;
+            match source.kind {
+                Kind::Volume if claim.state.is_in_doubt() || claim.is_missing || own.node != volume.node => {
+                    return Err(format!("volume {name} may not have its latest data: see `meshctl volume ls`"));
+                }
+                Kind::Device | Kind::Directory if slot.has_data(source, claim) => {
+                    return Err(format!("it has data in {name}, which is no plain named volume"));
+                }
+                Kind::Volume | Kind::Device | Kind::Directory | Kind::Other => {}
+            }
+        }
+        let mut live = self.tasks_at(slot, volume.node).filter(|task| is_live(task));
+        match live.find_map(|task| self.anonymous_data(task).first()) {
+            Some(target) => Err(format!("it has data in an anonymous volume at {target}")),
+            None => Ok(()),
+        }
+    }
+
+    /// All standbys.
+    #[must_use]
+    pub fn standbys(&self, now: Timestamp) -> Vec<StandbyStatus> {
+        self.volumes().iter().filter_map(|volume| self.status_of(volume, now)).collect()
+    }
+
+    /// The standby of a slot's present data.
+    #[must_use]
+    pub fn standby_of(&self, slot: &Slot, now: Timestamp) -> Option<StandbyStatus> {
+        let mut held = self.claims(&slot.user).filter(|(_, claim)| claim.state.is_held());
+        let status = held.find_map(|(volume, _)| self.status_of(volume, now).filter(|it| it.copy.is_some()))?;
+        Some(StandbyStatus { slot: Some(slot.clone()), ..status })
+    }
+
+    fn status_of(&self, volume: &Arc<Volume>, now: Timestamp) -> Option<StandbyStatus> {
+        let Standby { copy, since, error, .. } = volume.standby.clone()?;
+        let wish = self.standby_wish(volume);
+        // A move may have brought the volume to the node of its copy.
+        let usable = copy.as_ref().filter(|copy| copy.node != volume.node).and_then(|copy| {
+            Some(StandbyCopy { hostname: self.nodes().get(copy.node)?.name().to_owned(), ..copy.clone() })
+        });
+        let is_late = wish.as_ref().is_some_and(|wish| match &copy {
+            Some(copy) => is_older(copy.taken_at, wish.interval + MIN_GRACE.max(wish.interval / 4), now),
+            None => is_older(since, MIN_GRACE, now),
+        });
+        let slot = wish.map(|wish| wish.slot);
+        Some(StandbyStatus { volume: Arc::clone(volume), slot, copy: usable, is_late, error })
+    }
+
+    /// The standby copy that is meant if the user chooses this node. A copy of the node's own comes first, as after a former promotion,
+    /// unless the slot's data is out of reach.
+    #[must_use]
+    pub fn promotion(&self, slot: &Slot, node: NodeId, survey: &Survey) -> Option<Promotion> {
+        let has_own = survey.copies.get(&node).into_iter().flatten().any(|it| it.has_files && slot.mounts(&it.name));
+        let copies = self.claims(&slot.user).filter_map(|(volume, claim)| {
+            let copy =
+                volume.standby.as_ref()?.copy.as_ref().filter(|copy| copy.node == node && volume.node != node)?;
+            let is_lost = claim.state.is_held() && (claim.is_missing || !self.is_ready(volume.node));
+            (is_lost || !has_own).then_some((claim.state.is_held(), copy.taken_at, volume, copy))
+        });
+        let (.., volume, copy) = copies.max_by_key(|(is_held, taken_at, ..)| (*is_held, *taken_at))?;
+        // Another slot that shares a volume has been promoted first, or has data of its own there.
+        let is_taken = |name: &String| {
+            self.on(node, name).is_some_and(|own| self.current_claims(own).any(|claim| claim.state.is_held()))
+        };
+        let volumes = Vec::from_iter(copy.volumes.iter().filter(|name| !is_taken(name)).cloned());
+        (!volumes.is_empty())
+            .then(|| Promotion { of: volume.id, set: StandbySet { name: volume.standby_name(), volumes } })
+    }
+
+    fn is_ready(&self, node: NodeId) -> bool {
+        self.nodes().get(node).is_some_and(|node| node.status.state == NodeState::Ready)
+    }
+}
+
+/// The named volumes to which a slot can write.
+fn written(slot: &Slot) -> impl Iterator<Item = &String> {
+    slot.sources.iter().filter(|source| source.kind == Kind::Volume && source.is_writable()).map(|source| &source.name)
+}
+
+fn is_older(time: Timestamp, age: Duration, now: Timestamp) -> bool {
+    SignedDuration::try_from(age).is_ok_and(|age| now.duration_since(time) > age)
+}
