@@ -197,7 +197,10 @@ async fn a_copy_mounts_for_its_time(bed: &Testbed) {
     let chunks: Vec<_> = archive.try_collect().await.unwrap();
     assert!(!disk.is_mounted());
     let archive = stream::iter(chunks.into_iter().map(Ok)).boxed();
-    bed.runtime.write_files(&id, Path::new("/data/in"), archive, false).await.unwrap();
+    bed.runtime
+        .write_files(&id, Path::new("/data/in"), archive, mesh_daemon::runtime::FileOwner::Archive)
+        .await
+        .unwrap();
     assert!(!disk.is_mounted());
     let unread = bed.runtime.read_files(&id, Path::new("/data")).await.unwrap();
     assert!(disk.is_mounted());
@@ -306,7 +309,11 @@ async fn read_only_is_recursive(bed: &Testbed) {
         let id = bed.start(&with_bind(line, &host, bind)).await;
         bed.runtime.wait(&id).await.unwrap();
         let (_, archive) = bed.runtime.read_files(&id, Path::new("/data/seed")).await.unwrap();
-        let is_copied = bed.runtime.write_files(&id, Path::new("/host/be low"), archive, false).await.is_ok();
+        let is_copied = bed
+            .runtime
+            .write_files(&id, Path::new("/host/be low"), archive, mesh_daemon::runtime::FileOwner::Archive)
+            .await
+            .is_ok();
         seen.push((bed.written(&id).await.0, is_copied));
     }
     umount2(&below, MntFlags::MNT_DETACH).unwrap();

@@ -93,6 +93,11 @@ fn the_pages_of_daily_work_and_host_upgrades_work_as_they_are_written() {
     assert!(day.len() > 12, "the page has lost its commands");
     let running = Vec::from_iter(day.iter().map(|step| follow(&nodes, &laptop, step).context(step.line).unwrap()));
     assert_eq!(identities(&nodes, 0, "shop_db").0, database, "the database was restarted");
+    let replace = "chmod 666 postgresql.conf && meshctl cp postgresql.conf shop_db:/var/lib/postgresql/data && \
+                   meshctl exec shop_db sh -c 'stat -c %U:%a $PGDATA/postgresql.conf*'";
+    assert_eq!(laptop.shell(replace).unwrap().run().unwrap().stdout, "postgres:600\npostgres:600\n");
+    let rollback = laptop.shell("meshctl service rollback shop_app").unwrap().attempt().unwrap();
+    assert!(rollback.stderr.contains("was a restart") && !rollback.status.success(), "{}", rollback.stderr);
     let audit = nodes.nodes[0].meshctl(&["audit"]).unwrap();
     let has = |action: &&str| audit.lines().any(|line| line.contains(*action) && line.contains("task=shop_db.1"));
     assert!(["exec", "copy-from", "copy-to"].iter().all(has) && !audit.contains("notes"), "{audit}");

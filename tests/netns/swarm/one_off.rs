@@ -89,3 +89,23 @@ fn a_volume_has_one_writer(nodes: &Nodes) {
     nodes.until_running(0, "db", 1).unwrap();
     assert_eq!(nodes.nodes[1].meshctl(&["exec", "db", "sh", "-c", "cat /data/file"]).unwrap(), "row\nmended");
 }
+
+#[test]
+fn a_command_outlasts_a_restart_of_the_leader_and_no_cut_output_passes_for_whole() {
+    let _turn = turn();
+    let mut nodes = swarm(3, 2);
+    meshctl(&nodes, "network create -d overlay back");
+    create(&nodes, "web");
+    let script = "echo up; sleep 6; echo more";
+    let exec = nodes.nodes[1].meshctl_command(&["exec", "web", "sh", "-c", "echo up; sleep 2"]).unwrap();
+    let mut commands = [run(&nodes, "web", script), exec].map(|command| command.spawn().unwrap());
+    commands.iter_mut().for_each(|command| drop(command.wait_line("up", LINE_TIMEOUT).unwrap()));
+    nodes.nodes[0].kill().unwrap();
+    nodes.nodes[0].start().unwrap();
+    let [ran, executed] = commands.map(|command| command.wait(2 * LINE_TIMEOUT).unwrap());
+    assert!(
+        !ran.status.success() && ran.stderr.contains("has exited with 0, and the end of its output is lost"),
+        "{ran:?}"
+    );
+    assert!(!executed.status.success() && executed.stderr.contains("has broken"), "{executed:?}");
+}

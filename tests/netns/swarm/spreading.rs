@@ -86,6 +86,34 @@ volumes: {{data: {{}}}}"
 
     assert!(meshctl(&nodes, "node drain node2").ends_with("The host can be switched off now.\n"));
     meshctl(&nodes, "node update --availability active node2");
+    // Its tasks fail on the other nodes, until the swarm has forgotten the one that has run.
+    let folder = nodes.nodes[1].root().join("only-here");
+    std::fs::create_dir(&folder).unwrap();
+    let options = format!("--restart-delay 0s --mount type=bind,readonly,src={},dst=/in", folder.display());
+    meshctl(
+        &nodes,
+        &format!(
+            "service create -q --no-resolve-image --name local --constraint node.hostname==node2 {options} {IMAGE}"
+        ),
+    );
+    meshctl(&nodes, "service update -q --no-resolve-image --constraint-rm node.hostname==node2 local");
+    meshctl(&nodes, "swarm update --task-history-limit 1");
+    std::fs::remove_dir(folder).unwrap();
+    assert!(
+        meshctl(&nodes, "node drain --timeout 8 node2").ends_with("service local does not run on another node yet\n")
+    );
+    meshctl(&nodes, "service rm local");
+    meshctl(&nodes, "node update --availability active node2");
+    // The only other node that may take `port2` has its host port in use.
+    let create = "service create -q --no-resolve-image -p mode=host,published=8099,target=7000";
+    meshctl(&nodes, &format!("{create} --name port1 --constraint node.hostname==node1 {IMAGE}"));
+    meshctl(&nodes, &format!("{create} --name port2 --constraint node.hostname!=node3 {IMAGE}"));
+    let job = "service create -d --no-resolve-image --mode replicated-job --constraint node.hostname==node2";
+    meshctl(&nodes, &format!("{job} --name job {IMAGE}"));
+    nodes.until("the job runs", |nodes| Ok(attempt(nodes, "node drain --check node2").0.contains("job job"))).unwrap();
+    let (verdict, is_safe) = attempt(&nodes, "node drain --check node2");
+    assert!(!is_safe && verdict.contains("port2 has no task") && verdict.contains("port already in use"), "{verdict}");
+    meshctl(&nodes, "service rm port1 port2 job");
     let (verdict, is_safe) = attempt(&nodes, "node drain --check node3");
     assert!(!is_safe && verdict.lines().count() == 2 && verdict.contains("shop_db has no task"), "{verdict}");
     nodes.until("all is well", |nodes| Ok(attempt(nodes, "doctor").1)).unwrap();

@@ -148,6 +148,11 @@ fn a_service_outlives_each_host_in_turn_and_its_standby_follows_drains_and_moves
     assert!(sent_bytes(&nodes, 1) - before < 3_000_000, "more than the changes have travelled");
     nodes.docker(2, &["volume", "prune", "--force"]).unwrap();
     until_said(&nodes, "meshctl volume ls", "standby, ");
+    let name = copies(&nodes).unwrap().remove(0).1;
+    until_said(&nodes, &format!("meshctl volume rm --node node3 {name}"), "in use by service db");
+    until_said(&nodes, &format!("meshctl volume import --replace {name} </dev/null"), "is a standby copy");
+    let refused = nodes.nodes[2].refused(&["run", "--rm", "-v", &format!("{name}:/copy"), IMAGE]).unwrap();
+    assert!(refused.contains("is a standby copy"), "{refused}");
 
     fail_over(&mut nodes, 1, 2);
     let former = number_on(&nodes, 1);

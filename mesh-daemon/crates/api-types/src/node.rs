@@ -13,6 +13,7 @@ wire! {
     /// node yet, but can.
     Shutdown {
         stops "Stops": Vec<String>,
+        stopping "Stopping"?: Vec<String>,
         moving "Moving": Vec<String>,
     }
     Node {

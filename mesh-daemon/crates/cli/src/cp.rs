@@ -1,6 +1,6 @@
 //! `meshctl cp`: copies files between this machine and a container, by the rules of `docker cp`.
 //!
-//! It differs in two ways. A source that is a symbolic link is followed, and uploaded files belong to the container's user.
+//! It differs in two ways. A source that is a symbolic link is followed, and uploaded files get the owner that fits their place.
 
 use std::fs;
 use std::io::{self, Read};
@@ -105,11 +105,11 @@ impl Files<'_> {
         } else if plain == source {
             target.extend(Path::new(plain).file_name());
         }
-        unpack(archive, &target).with_context(|| format!("copy to {destination}"))
+        unpack(archive.until_signal()?, &target).with_context(|| format!("copy to {destination}"))
     }
 
     fn upload(&self, source: &str, destination: &str) -> Result<()> {
-        let url = |directory: &str| format!("{}&copyUIDGID=true", self.url(directory));
+        let url = |directory: &str| format!("{}&copyUIDGID=true&mesh-keep-owners=true", self.url(directory));
         if source == STDIO {
             return self.client.upload_by(Method::PUT, &url(destination), io::stdin()).map(drop);
         }

@@ -54,10 +54,11 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     if args.detach {
         return client.post_empty(&format!("{path}/start"), &start);
     }
-    client.block_on(async {
-        let stream = client.hijack(&format!("{path}/start"), &start).await?;
+    let ending = client.block_on(async {
+        let stream = client.hijack(&format!("{path}/start?{}", stdio::MARKS), &start).await?;
         args.streams.copy(client, &path, stream).await
     })?;
+    anyhow::ensure!(ending == stdio::Ending::Whole, "{}: it may still be running", stdio::BROKEN);
     let ended: types::ExecDetails = client.get(&format!("{path}/json"))?;
     let code =
         ended.exit_code.ok_or_else(|| bare("connection closed before the command exited; it may still be running"))?;

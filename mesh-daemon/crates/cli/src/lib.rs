@@ -42,6 +42,7 @@ mod replica_load;
 mod run;
 mod service;
 mod shlex;
+mod signals;
 mod site;
 mod stack;
 mod stdcopy;

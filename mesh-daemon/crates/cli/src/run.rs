@@ -6,20 +6,19 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures_util::{FutureExt as _, TryFutureExt as _};
 use hyper::Method;
 use mesh_model::one_off::{LEASE_TIMEOUT, RENEWAL_INTERVAL};
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::batch::{ProgramExit, bare};
 use super::client::{Client, escape, is_not_found};
 use super::columns::warn;
-use super::stdio::{self, Streams};
+use super::signals::Signals;
+use super::stdio::{self, Ending, Streams};
 use crate::types;
 
 /// A container whose output has ended has exited within this time.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A further signal ends meshctl only after this time, because `timeout` sends two at once.
 const REMOVAL_PATIENCE: Duration = Duration::from_secs(3);
-/// A shell adds this to the number of the signal that has ended a program.
-const SIGNALLED: u8 = 128;
 
 #[derive(clap::Args)]
 pub(super) struct Args {
@@ -69,7 +68,7 @@ pub(super) fn run(client: &Client, args: Args) -> Result<()> {
     client.block_on(async {
         let outcome = tokio::select! {
             biased;
-            exit = signals.next() => Err(exit.into()),
+            exit = signals.next() => Err(ProgramExit(exit).into()),
             outcome = attend(client, &path, created, streams) => outcome,
         };
         // If this fails or is interrupted, the lease ends the container.
@@ -100,17 +99,27 @@ async fn attend(client: &Client, path: &str, mut run: types::Run, streams: Strea
 }
 
 async fn run_container(client: &Client, path: &str, streams: Streams) -> Result<()> {
-    let query = format!("stream=1&stdout=1&stderr=1&stdin={}", u8::from(streams.interactive));
+    let query = format!("stream=1&stdout=1&stderr=1&stdin={}&{}", u8::from(streams.interactive), stdio::MARKS);
     let stream = client.hijack(&format!("{path}/attach?{query}"), &()).await?;
     client.request(Method::POST, &format!("{path}/start")).await?;
     streams.resize(client, path).await;
-    streams.copy(client, path, stream).await?;
-    let path = format!("{path}/wait");
-    let ended =
-        tokio::time::timeout(EXIT_TIMEOUT, client.request_json::<types::WaitResponse>(Method::POST, &path)).await;
-    let ended =
-        ended.map_err(|_| bare("the connection has closed before the command has exited, so it is stopped"))??;
-    stdio::exit_with(ended.status_code)
+    let ending = streams.copy(client, path, stream).await?;
+    let wait = async || client.request_json::<types::WaitResponse>(Method::POST, &format!("{path}/wait")).await;
+    if ending == Ending::Whole {
+        let ended = tokio::time::timeout(EXIT_TIMEOUT, wait()).await;
+        let ended =
+            ended.map_err(|_| bare("the connection has closed before the command has exited, so it is stopped"))??;
+        return stdio::exit_with(ended.status_code);
+    }
+    ensure!(!streams.interactive, "{}, so it is stopped", stdio::BROKEN);
+    // To stop a migration halfway would do more harm than to miss its output.
+    warn(&format!("WARNING: {}. Waiting for its end", stdio::BROKEN));
+    loop {
+        match wait().await {
+            Ok(ended) => bail!("the command has exited with {}, and the end of its output is lost", ended.status_code),
+            Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+        }
+    }
 }
 
 /// Returns only if the container is lost. A renewal may fail, as during an election.
@@ -127,28 +136,5 @@ async fn keep_lease(client: &Client, path: &str) -> Result<()> {
             }
             Ok(_) | Err(_) => {}
         }
-    }
-}
-
-/// The signals that end meshctl.
-struct Signals(Vec<(SignalKind, Signal)>);
-
-impl Signals {
-    fn listen() -> Result<Self> {
-        let listen = |kind| Ok((kind, signal(kind).context("listen for signals")?));
-        [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()]
-            .into_iter()
-            .map(listen)
-            .collect::<Result<_>>()
-            .map(Self)
-    }
-
-    async fn next(&mut self) -> ProgramExit {
-        let each = self
-            .0
-            .iter_mut()
-            .map(|(kind, signal)| Box::pin(async { signal.recv().await.map(|()| kind.as_raw_value()) }));
-        let number = futures_util::future::select_all(each).await.0.and_then(|number| u8::try_from(number).ok());
-        ProgramExit(SIGNALLED + number.unwrap_or_default())
     }
 }

@@ -22,6 +22,19 @@ const CHUNK_BYTES: usize = 64 << 10;
 const CHUNK_QUEUE: usize = 16;
 const STDOUT: u8 = 1;
 const STDERR: u8 = 2;
+/// The stream of the daemon's marks before and after the output. Without the second, the output is incomplete.
+const MARK: u8 = 3;
+/// The parameter that asks for them. Docker and older nodes send none.
+pub(super) const MARKS: &str = "mesh-marks=1";
+pub(super) const BROKEN: &str =
+    "the connection to the command has broken, as when the leader or a daemon on its way restarts";
+
+/// How the output of a process has ended.
+#[derive(PartialEq, Eq)]
+pub(super) enum Ending {
+    Whole,
+    Broken,
+}
 
 /// The streams that the process gets.
 #[derive(Clone, Copy, clap::Args)]
@@ -57,7 +70,7 @@ impl Streams {
     }
 
     /// Copies stdin to the process and prints its output, until the output ends.
-    pub(super) async fn copy(self, client: &Client, path: &str, stream: TokioIo<Upgraded>) -> Result<()> {
+    pub(super) async fn copy(self, client: &Client, path: &str, stream: TokioIo<Upgraded>) -> Result<Ending> {
         let _raw = (self.tty && self.interactive).then(TerminalMode::raw).transpose()?;
         let (mut from, mut to) = tokio::io::split(stream);
         let typed = self.interactive.then(input);
@@ -76,19 +89,20 @@ impl Streams {
         };
         tokio::pin!(feed);
         let mut resized = signal(SignalKind::window_change()).context("watch the terminal size")?;
-        let mut frames = Frames::default();
+        let (mut frames, mut marks) = (Frames::default(), 0);
         let mut chunk = vec![0; CHUNK_BYTES];
         loop {
             tokio::select! {
                 read = from.read(&mut chunk) => {
-                    let length = read.map_err(|_| bare("the connection to meshd was lost while the command ran"))?;
-                    if length == 0 {
-                        return Ok(());
-                    }
+                    let length = match read {
+                        Ok(0) if marks != 1 => return Ok(Ending::Whole),
+                        Ok(0) | Err(_) => return Ok(if marks == 2 { Ending::Whole } else { Ending::Broken }),
+                        Ok(length) => length,
+                    };
                     let mut parts = Vec::from_iter(self.tty.then(|| (STDOUT, chunk[..length].to_vec())));
                     if !self.tty {
                         frames.feed(&chunk[..length], |output, bytes| {
-                            parts.push((output, bytes.to_vec()));
+                            if output == MARK { marks += 1 } else { parts.push((output, bytes.to_vec())) }
                             Ok(())
                         })?;
                     }

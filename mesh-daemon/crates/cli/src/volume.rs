@@ -194,12 +194,19 @@ pub(super) fn standby_states(client: &Client, service: &types::Service) -> Vec<S
     let nodes: Vec<types::NodeVolumes> = client.get("/mesh/volumes?recorded=1").unwrap_or_default();
     let volumes = nodes.into_iter().flat_map(|node| node.recorded).filter(|it| it.state != types::STANDBY_STATE);
     let is_own = |it: &types::Standby| it.replica.rsplit_once('.').is_some_and(|(name, _)| name == service.spec.name);
-    let line = |standby: types::Standby| {
+    let line = |volume: types::Volume| {
+        let standby = volume.standby.filter(is_own)?;
         let error = if standby.error.is_empty() { String::new() } else { format!(": {}", standby.error) };
-        match standby.age_seconds {
-            Some(_) => format!("{}: standby copy on {}, {}{error}", standby.replica, standby.node, age(&standby)),
-            None => format!("{}: no standby copy yet{error}", standby.replica),
-        }
+        let (replica, node) = (&standby.replica, &standby.node);
+        Some(match standby.age_seconds {
+            // The node that lacks the data knows of no standby, so the task names none.
+            Some(_) if volume.state == "missing" => format!(
+                "{replica}: standby copy on {node}, {}: start from it with `meshctl volume choose {replica} --node {node}`",
+                age(&standby)
+            ),
+            Some(_) => format!("{replica}: standby copy on {node}, {}{error}", age(&standby)),
+            None => format!("{replica}: no standby copy yet{error}"),
+        })
     };
-    volumes.filter_map(|volume| volume.standby).filter(is_own).map(line).collect()
+    volumes.filter_map(line).collect()
 }

@@ -15,7 +15,7 @@ use crate::types::{self, NodeVolumes};
 /// The states of a copy that a service uses, or is to use.
 const IN_SERVICE: [&str; 4] = ["bound", "assigned", "moving", "missing"];
 /// The states of a copy of which no service has a better one.
-const UNCLAIMED: [&str; 2] = ["", "released"];
+const UNCLAIMED: [&str; 3] = ["", "released", crate::types::STANDBY_STATE];
 const CHUNK_BYTES: usize = 256 << 10;
 
 #[derive(clap::Args)]
@@ -65,7 +65,8 @@ pub(super) fn export(client: &Client, args: &ExportArgs) -> Result<()> {
         bail!("the volumes are on different nodes, so they have no instant in common")
     };
     let services = if args.stop { writing_services(client, node, &args.volumes)? } else { BTreeSet::new() };
-    let mut file = args.output.as_deref().map(file_beside).transpose()?;
+    // No service is paused for a file that cannot be written.
+    args.output.as_deref().map(file_beside).transpose()?;
     let path = format!("{}?stop={}", path_of(node, &args.volumes.join(",")), u8::from(!services.is_empty()));
     let (headers, archive) = client.download(Method::GET, &path)?;
     if let Some(others) =
@@ -79,8 +80,9 @@ pub(super) fn export(client: &Client, args: &ExportArgs) -> Result<()> {
         warn(&format!("Restarting service {service}, which waits until its files are copied"));
         client.post_raw(&format!("/mesh/services/{}/restart", escape(&service)))?;
     }
+    let mut file = args.output.as_deref().map(file_beside).transpose()?;
     match file.as_mut() {
-        Some(file) => copy(archive, file.as_file_mut())?,
+        Some(file) => copy(archive.until_signal()?, file.as_file_mut())?,
         None => copy(archive, &mut File::from(std::os::fd::AsFd::as_fd(&io::stdout()).try_clone_to_owned()?))?,
     }
     let Some((file, path)) = file.zip(args.output.as_ref()) else { return Ok(()) };
@@ -108,7 +110,7 @@ fn copy(mut archive: impl Read, to: &mut File) -> Result<()> {
     loop {
         let read = archive.read(&mut chunk).ok();
         match read.context(
-            "the export has broken off, and the archive is incomplete: the log of the volume's node has the cause",
+            "the export has broken off, and the archive is incomplete: unless you have ended it, the log of the volume's node has the cause",
         )? {
             0 => return Ok(()),
             length => to.write_all(&chunk[..length]).context("write the archive")?,

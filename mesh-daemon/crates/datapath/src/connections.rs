@@ -50,15 +50,18 @@ pub struct Accepted {
 /// # Errors
 /// The kernel has no `tcp_diag`.
 pub fn accepted() -> io::Result<Vec<Accepted>> {
-    Ok(accepted_sockets()?.into_iter().map(|(connection, _)| connection).collect())
+    Ok(accepted_sockets(Clients::Others)?.into_iter().map(|(connection, _)| connection).collect())
 }
 
-/// The cookies of those connections. The kernel gives no two sockets the same one.
+/// The cookies of all connections that it has accepted, also from itself, as `meshctl forward` makes them. The kernel gives no two sockets the same one.
 ///
 /// # Errors
 /// The kernel has no `tcp_diag`.
 pub fn cookies() -> io::Result<BTreeSet<u64>> {
-    Ok(accepted_sockets()?.into_iter().map(|(_, socket)| u64::from_ne_bytes(socket.socket_id.cookie)).collect())
+    Ok(accepted_sockets(Clients::All)?
+        .into_iter()
+        .map(|(_, socket)| u64::from_ne_bytes(socket.socket_id.cookie))
+        .collect())
 }
 
 /// Resets those of them that `is_due` selects. One that stays has closed meanwhile, or the kernel lacks `CONFIG_INET_DIAG_DESTROY`.
@@ -68,7 +71,7 @@ pub fn cookies() -> io::Result<BTreeSet<u64>> {
 pub fn reset(is_due: impl Fn(&Accepted) -> bool) -> io::Result<()> {
     let mut kernel = NetlinkClient::open(NETLINK_SOCK_DIAG)?;
     for (_, InetResponseHeader { family, socket_id, .. }) in
-        accepted_sockets()?.into_iter().filter(|(it, _)| is_due(it))
+        accepted_sockets(Clients::Others)?.into_iter().filter(|(it, _)| is_due(it))
     {
         let (extensions, states) = (ExtensionFlags::empty(), StateFlags::all());
         let request = InetRequest { family, protocol: IPPROTO_TCP, extensions, states, socket_id };
@@ -77,7 +80,14 @@ pub fn reset(is_due: impl Fn(&Accepted) -> bool) -> io::Result<()> {
     Ok(())
 }
 
-fn accepted_sockets() -> io::Result<Vec<(Accepted, InetResponseHeader)>> {
+#[derive(Clone, Copy, PartialEq)]
+enum Clients {
+    All,
+    /// Those outside the namespace.
+    Others,
+}
+
+fn accepted_sockets(clients: Clients) -> io::Result<Vec<(Accepted, InetResponseHeader)>> {
     // A client that has closed its side may still wait for the answer, and one that the server has closed may not have all of it.
     let closing = || StateFlags::CLOSE_WAIT | StateFlags::FIN_WAIT1 | StateFlags::CLOSING | StateFlags::LAST_ACK;
     let all = of_both_families(|| StateFlags::LISTEN | StateFlags::ESTABLISHED | closing())?;
@@ -93,9 +103,10 @@ fn accepted_sockets() -> io::Result<Vec<(Accepted, InetResponseHeader)>> {
         let is_unanswered = matches!(DATA_SEGMENTS_AT.map(word), [0, (1..)]);
         // A FIN counts as one byte.
         let has_backlog = is_unanswered || socket.header.recv_queue > 0 || socket.header.send_queue > 1;
-        let is_from_others = ports.contains(&own.port()) && client.ip() != own.ip() && !client.ip().is_loopback();
+        let is_from_others = client.ip() != own.ip() && !client.ip().is_loopback();
+        let is_wanted = ports.contains(&own.port()) && (is_from_others || clients == Clients::All);
         let is_unused = DATA_SEGMENTS_AT.map(word) == [0, 0];
-        is_from_others.then_some((
+        is_wanted.then_some((
             Accepted { client: client.ip(), sent_ago, received_ago, has_backlog, is_unused },
             socket.header,
         ))

@@ -10,11 +10,12 @@ use mesh_model::service::Endpoint;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_model::volume_move::{MovePhase, VolumeMove};
+use mesh_placement::Candidate;
 use mesh_store::{Key, Tables};
 use mesh_volume::Registry;
 
 use super::action::Action;
-use super::scheduler::{Candidate, misfit};
+use super::scheduler::misfit;
 
 /// Further moves wait. All files pass through the leader.
 const MAX_RUNNING: usize = 2;

@@ -186,14 +186,13 @@ pub trait ContainerAccess: Features {
         unsupported(self, "copying files")
     }
 
-    /// Extracts an archive into a container directory. Files belong to the container's user if requested, otherwise to the
-    /// owners in the archive.
+    /// Extracts an archive into a container directory.
     fn write_files<'a>(
         &'a self,
         _: &'a ContainerId,
         _: &'a Path,
         _: FileStream,
-        _as_user: bool,
+        _: crate::FileOwner,
     ) -> RuntimeFuture<'a, ()> {
         unsupported(self, "copying files")
     }

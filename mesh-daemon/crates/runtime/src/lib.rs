@@ -55,6 +55,7 @@ pub use error::{ENGINE_HINT, RuntimeError};
 pub use events::{ContainerAction, ImageAction, Runtime, RuntimeEvent};
 pub use mesh_images::FileStream;
 pub use mesh_images::pull_policy::PullPolicy;
+pub use oci::container_fs::FileOwner;
 pub use stats::{CpuDetails, DiskCounter, LinkCounters, Stats};
 pub use volume_archive::{ArchiveError, ExportRequest, Exported, ImportRequest, StandbyLink};
 

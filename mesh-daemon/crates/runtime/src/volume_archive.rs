@@ -87,6 +87,8 @@ pub enum ArchiveError {
     Full { mib: u64 },
     #[error("something else has used volume {0} meanwhile")]
     Superseded(String),
+    #[error("volume {0} is a standby copy, to which only mesh writes: mount it read-only, or export it")]
+    Standby(String),
     #[error("volume {0} is in the middle of a round: try again")]
     InRound(String),
     #[error("this node takes part in {0} standby copies already")]

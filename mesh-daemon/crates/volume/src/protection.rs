@@ -18,6 +18,9 @@ impl Registry {
     }
 
     fn protection(&self, node: NodeId, name: &str) -> Option<Protection> {
+        if let Some(service) = self.standby_user(node, name) {
+            return Some(Protection::Latest(service));
+        }
         let record = self.on(node, name);
         let mut claims = record.into_iter().flat_map(|volume| self.current_claims(volume));
         if let Some(claim) = claims.find(|claim| claim.state != ClaimState::Diverged) {

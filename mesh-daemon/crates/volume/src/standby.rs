@@ -194,6 +194,16 @@ impl Registry {
         }
     }
 
+    /// The service whose standby copy is the volume of this name on this node.
+    pub(super) fn standby_user(&self, node: NodeId, name: &str) -> Option<String> {
+        let (of, _) = name.rsplit_once(standby::INFIX)?;
+        let is_there = |volume: &Volume| {
+            volume.standby.as_ref().and_then(|it| it.copy.as_ref()).is_some_and(|copy| copy.node == node)
+        };
+        let volume = self.named(of).find(|volume| volume.standby_name() == name && is_there(volume))?;
+        Some(self.standby_wish(volume)?.slot.user.service)
+    }
+
     /// All standbys.
     #[must_use]
     pub fn standbys(&self, now: Timestamp) -> Vec<StandbyStatus> {
@@ -223,16 +233,15 @@ impl Registry {
         Some(StandbyStatus { volume: Arc::clone(volume), slot, copy: usable, is_late, error })
     }
 
-    /// The standby copy that is meant if the user chooses this node. A copy of the node's own comes first, as after a former promotion,
-    /// unless the slot's data is out of reach.
+    /// The standby copy that is meant if the user chooses this node. That of the slot's present data is newer than any files of the
+    /// node's own, which a promotion keeps. That of data which the slot has left is not.
     #[must_use]
     pub fn promotion(&self, slot: &Slot, node: NodeId, survey: &Survey) -> Option<Promotion> {
         let has_own = survey.copies.get(&node).into_iter().flatten().any(|it| it.has_files && slot.mounts(&it.name));
         let copies = self.claims(&slot.user).filter_map(|(volume, claim)| {
             let copy =
                 volume.standby.as_ref()?.copy.as_ref().filter(|copy| copy.node == node && volume.node != node)?;
-            let is_lost = claim.state.is_held() && (claim.is_missing || !self.is_ready(volume.node));
-            (is_lost || !has_own).then_some((claim.state.is_held(), copy.taken_at, volume, copy))
+            (claim.state.is_held() || !has_own).then_some((claim.state.is_held(), copy.taken_at, volume, copy))
         });
         let (.., volume, copy) = copies.max_by_key(|(is_held, taken_at, ..)| (*is_held, *taken_at))?;
         // Another slot that shares a volume has been promoted first, or has data of its own there.

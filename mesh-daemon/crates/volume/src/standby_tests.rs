@@ -143,13 +143,13 @@ fn a_copy_goes_only_if_its_label_has_gone_while_its_volume_is_well() {
 }
 
 #[test]
-fn a_choice_takes_the_standby_unless_it_means_an_earlier_copy_of_that_node() {
+fn a_choice_takes_the_standby_of_the_present_data_before_an_earlier_copy_of_that_node() {
     let cases: [(&str, Change, u128, bool, bool); 6] = [
         ("the home is down", |tx| down(tx, 1), 2, false, true),
         ("and the node was the home before", |tx| down(tx, 1), 2, true, true),
         ("another node", |tx| down(tx, 1), 3, false, false),
         ("the files are missing", |tx| claim(tx, |it| it.is_missing = true), 2, true, true),
-        ("a return to the earlier copy", |_| {}, 2, true, false),
+        ("the home is well", |_| {}, 2, true, true),
         ("the node has nothing else", |_| {}, 2, false, true),
     ];
     for (what, change, chosen, has_files, expected) in cases {
@@ -160,6 +160,15 @@ fn a_choice_takes_the_standby_unless_it_means_an_earlier_copy_of_that_node() {
         let slot = Slot::of_service(registry.services().get(DB).unwrap(), 1).unwrap();
         assert_eq!(registry.promotion(&slot, node(chosen), &survey).is_some(), expected, "{what}");
     }
+}
+
+#[test]
+fn a_copy_is_kept_from_removal_while_a_slot_asks_for_it() {
+    let is_protected = |change, at| {
+        let registry = swarm(change);
+        !registry.protections(node(at), &[registry.volumes().get(DATA).unwrap().standby_name()]).is_empty()
+    };
+    assert_eq!([is_protected(|_| {}, 2), is_protected(|_| {}, 3), is_protected(unlabel, 2)], [true, false, false]);
 }
 
 #[test]

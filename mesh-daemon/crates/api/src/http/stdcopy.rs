@@ -48,6 +48,17 @@ where
     probed.fuse().boxed()
 }
 
+/// With the parameter `mesh-marks`, an empty notice precedes the output and another follows it. So meshctl can tell its end from a relay that
+/// has closed the connection.
+pub(crate) fn marked(
+    output: BoxStream<'static, io::Result<Bytes>>,
+    params: &super::query::Params,
+    raw: bool,
+) -> BoxStream<'static, io::Result<Bytes>> {
+    let mark = || stream::iter((params.flag("mesh-marks") && !raw).then(|| Ok(frame(Output::Notice, b""))));
+    mark().chain(output).chain(mark()).fuse().boxed()
+}
+
 fn frames<S>(chunks: S) -> BoxStream<'static, io::Result<Bytes>>
 where
     S: Stream<Item = io::Result<(Output, Bytes)>> + Send + 'static,

@@ -133,6 +133,8 @@ impl LogRequest {
         let (view, watch) = api.store()?.watch();
         let (mut logs, exists) = (stored_logs(&view, &scope), services(&view, &scope).next().is_some());
         let mut known = BTreeSet::from_iter(logs.iter().map(|log| log.task));
+        // The user knows that those of a removed node are gone.
+        logs.retain(|log| !self.has_kept || log.node.is_some_and(|node| view.nodes().get(node).is_some()));
         let mut streams = Merge::default();
         // `tail` counts for each task, and would bring the ends of hundreds.
         if self.has_kept && (self.options.tail.is_none() || !exists) {

@@ -148,9 +148,14 @@ pub(crate) async fn choose(
     .await?;
     let copies = found.copies.get(&node.id);
     let is_promoted = |name: &&String| promoted.as_ref().is_some_and(|copy| copy.volumes.contains(name));
-    let is_empty = |name: &&String| copies.is_some_and(|all| !all.iter().any(|it| it.name == **name && it.has_files));
-    let empty = slot.volumes().filter(|name| !is_promoted(name) && is_empty(name));
-    let warnings = empty.map(|name| format!("WARNING: node {} has no files in volume {name}", node.name()));
+    let had_files = |name: &String| Some(copies?.iter().any(|it| it.name == *name && it.has_files));
+    let warnings = slot.volumes().filter_map(|name| match (is_promoted(&name), had_files(name)?) {
+        (false, false) => Some(format!("WARNING: node {} has no files in volume {name}", node.name())),
+        (true, true) => {
+            Some(format!("The files that node {} had in {name} are now a volume {name}.replaced-TIME", node.name()))
+        }
+        (false, true) | (true, false) => None,
+    });
     let origin = promoted.as_ref().map(|copy| {
         let (age, time) = (copy.age(api.node.now()), copy.taken_at);
         format!("{slot} starts from its standby copy of {time:.0}, which is {age:#} old. Later writes stay in the former copy")

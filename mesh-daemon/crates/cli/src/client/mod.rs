@@ -10,6 +10,7 @@ use std::sync::Once;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use futures_util::future::OptionFuture;
 use futures_util::stream;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full, StreamBody};
@@ -24,6 +25,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use self::endpoint::{Address, Endpoint};
+use crate::signals::Signals;
 use crate::types::ErrorBody;
 
 pub(super) use self::endpoint::{DEFAULT_HOST, of_docker, select};
@@ -62,16 +64,31 @@ impl fmt::Display for ConnectionLost {
 impl std::error::Error for ConnectionLost {}
 
 /// The body of a response, for a blocking reader.
-struct Download<'a> {
+pub(super) struct Download<'a> {
     runtime: &'a tokio::runtime::Runtime,
     body: Incoming,
     rest: Bytes,
+    signals: Option<Signals>,
+}
+
+impl Download<'_> {
+    /// Lets a signal fail the reading, so that the caller removes what it has written.
+    pub(super) fn until_signal(self) -> Result<Self> {
+        Ok(Self { signals: Some(self.runtime.block_on(async { Signals::listen() })?), ..self })
+    }
 }
 
 impl Read for Download<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         while self.rest.is_empty() {
-            let Some(frame) = self.runtime.block_on(self.body.frame()) else { return Ok(0) };
+            let next = self.runtime.block_on(async {
+                tokio::select! {
+                    biased;
+                    Some(_) = OptionFuture::from(self.signals.as_mut().map(Signals::next)) => Err(std::io::Error::other("interrupted")),
+                    frame = self.body.frame() => Ok(frame),
+                }
+            });
+            let Some(frame) = next? else { return Ok(0) };
             self.rest =
                 frame.map_err(|error| std::io::Error::other(ConnectionLost(error)))?.into_data().unwrap_or_default();
         }
@@ -227,9 +244,9 @@ impl Client {
     }
 
     /// Sends a request without a body. Returns the headers of the response, and a reader of its body.
-    pub(super) fn download(&self, method: Method, path: &str) -> Result<(HeaderMap, impl Read + use<'_>)> {
+    pub(super) fn download(&self, method: Method, path: &str) -> Result<(HeaderMap, Download<'_>)> {
         let (head, body) = self.runtime.block_on(self.send(method, path, Content::default(), &[]))?.into_parts();
-        Ok((head.headers, Download { runtime: &self.runtime, body, rest: Bytes::new() }))
+        Ok((head.headers, Download { runtime: &self.runtime, body, rest: Bytes::new(), signals: None }))
     }
 
     /// Runs requests that overlap. Inside it only the asynchronous methods may be called.

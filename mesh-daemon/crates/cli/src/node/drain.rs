@@ -44,10 +44,14 @@ pub(super) fn run(client: &Client, Args { node, move_volumes, check, timeout, fo
         None if undo => client.delete("/mesh/drain"),
         // That is how a shutdown drains, which nobody could stop any more.
         None if force => drain_self(client, timeout, force),
-        None => drain_self(client, timeout, force).and_then(|()| shutdown::tell(client, "self", deadline())),
+        None => {
+            let moving = shutdown::moving(client, "self");
+            drain_self(client, timeout, force).and_then(|()| shutdown::tell(client, "self", &moving, deadline()))
+        }
         Some(node) if undo => set_availability(client, &node, "active"),
         Some(name) => {
             let node = client.get::<types::Node>(&format!("/nodes/{}", escape(&resolve(client, &name)?)))?;
+            let moving = shutdown::moving(client, &node.id);
             if move_volumes {
                 retire(client, &node, &name, timeout)?;
             } else {
@@ -56,7 +60,7 @@ pub(super) fn run(client: &Client, Args { node, move_volumes, check, timeout, fo
                 until_left(client, &node.id, timeout)?;
             }
             line(format!("Node {name} is drained."))?;
-            shutdown::tell(client, &node.id, deadline())
+            shutdown::tell(client, &node.id, &moving, deadline())
         }
     }
 }
@@ -153,7 +157,7 @@ pub(super) fn warn_of_volumes(client: &Client, node: &str) {
 fn stays_behind(volumes: &[String], node: &str) {
     if !volumes.is_empty() {
         warn(&format!(
-            "WARNING: this data stays on the node: {}. Its services wait for it, unless their label mesh.volumes says otherwise. On a \
+            "WARNING: this data stays on the node: {}. Its services wait for it, unless it is in an anonymous volume, or their label mesh.volumes says otherwise. On a \
              manager, `meshctl node drain --move-volumes {node}` takes the data of a node along",
             volumes.join(", ")
         ));

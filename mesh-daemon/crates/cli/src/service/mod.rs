@@ -8,7 +8,7 @@ pub(super) mod progress;
 pub(super) mod update_flags;
 mod update_rm;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
 use mesh_deployment::planner::Live;
 
@@ -420,6 +420,17 @@ fn roll_back(client: &Client, name: &str, waiting: &WaitOpts) -> Result<()> {
     let service = get(client, name)?;
     if mesh_deployment::spec::is_job(&service.spec) {
         bail!("a job cannot be rolled back");
+    }
+    let is_updating =
+        service.update_status.as_ref().is_some_and(|it| ["updating", "paused"].contains(&it.state.as_str()));
+    if let Some(mut previous) = service.previous_spec.clone().filter(|_| !is_updating)
+        && previous.task_template.force_update != service.spec.task_template.force_update
+    {
+        previous.task_template.force_update = service.spec.task_template.force_update;
+        ensure!(
+            previous != service.spec,
+            "the last change of service {name} was a restart, so a rollback would change nothing: use `meshctl stack rollback`, or update it to the former values"
+        );
     }
     let before = waiting.before(client, &service.id)?;
     put(client, &service, "&rollback=previous", &[])?;

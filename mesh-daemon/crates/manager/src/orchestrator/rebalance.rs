@@ -18,10 +18,11 @@ use mesh_model::meta::Labels;
 use mesh_model::service::{REBALANCE_LABEL, Service, ServiceMode, UpdateState};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
+use mesh_placement::Candidate;
 use mesh_store::{Key, Tables, is_current, node_matches};
 
 use super::super::action::Action;
-use super::super::scheduler::{Candidate, Decision, Failures, schedule};
+use super::super::scheduler::{Decision, Failures, schedule};
 use super::slot::{NodeFit, Slot, is_cut_off, is_live, node_fit};
 use super::{Context, Plan, later, starts_first};
 

@@ -10,11 +10,11 @@ use mesh_model::service::Service;
 use mesh_model::silence::Stage;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
+use mesh_placement::{Candidate, Filters};
 use mesh_store::{Key, Tables, node_matches};
 use mesh_volume::{Place, Registry, Slot};
 
-use super::filter::Filters;
-use super::{Candidate, Decision, Failures, place};
+use super::{Decision, Failures, place};
 use crate::volumes::Placement;
 
 /// Decides on the tasks with data, and takes them out of `waiting`. Those with a home come first, so that no other task takes the room

@@ -5,13 +5,10 @@
 //! Tasks of the same service and spec version are scheduled as a group. Nodes are filtered once, and only the chosen
 //! node is checked again, since each placement changes its resources, ports and replica count.
 
-mod candidate;
 mod failures;
-mod filter;
 mod homes;
 mod pass;
 mod predecessor;
-mod resources;
 mod spread;
 #[cfg(test)]
 mod tests;
@@ -24,11 +21,10 @@ use mesh_model::problem::DISK_FULL;
 use mesh_model::reason::Reason;
 use mesh_model::resources::GenericResource;
 use mesh_model::task::Task;
+use mesh_placement::{Candidate, FilterFailures, Filters};
 
-use self::filter::{FilterFailures, Filters};
 use self::spread::{Rank, Spread};
 
-pub use self::candidate::Candidate;
 pub use self::failures::Failures;
 pub(super) use self::pass::decide;
 pub(super) use self::spread::label_value;
@@ -129,7 +125,7 @@ fn place(nodes: &mut [Candidate], group: &[&Arc<Task>], failures: &Failures, exc
         let failed = failures.too_many(candidate.node.id, first.service_id, first.spec_version);
         let is_full = candidate.node.reported_problems().any(|problem| problem.kind == DISK_FULL);
         let is_avoided = failed || is_full || heeds_cuts && candidate.is_cut_off();
-        (is_avoided, candidate.tasks_of(first.service_id), candidate.tasks, index)
+        (is_avoided, candidate.tasks_of(first.service_id), candidate.task_count(), index)
     };
     let filters = Filters::new(first);
     let mut spread = Spread::new();

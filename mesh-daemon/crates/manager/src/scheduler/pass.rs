@@ -7,10 +7,11 @@ use jiff::Timestamp;
 use mesh_model::id::{NodeId, ServiceId, TaskId};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
+use mesh_placement::Candidate;
 use mesh_store::{Key, Tables};
 
 use super::homes::schedule_homes;
-use super::{Candidate, Decision, Failures, schedule};
+use super::{Decision, Failures, schedule};
 use crate::volumes::Placement;
 
 /// Decides on pending tasks. The tasks of a stop-first slot run in turn, so they share their resources and host

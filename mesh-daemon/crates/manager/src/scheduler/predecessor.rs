@@ -2,9 +2,9 @@
 
 use mesh_model::id::NodeId;
 use mesh_model::task::Task;
+use mesh_placement::{Candidate, Filters};
 
-use super::filter::Filters;
-use super::{Candidate, Decision, Failures};
+use super::{Decision, Failures};
 
 /// Assigns a task to its predecessor's node. None if it is to be spread like any other.
 pub(super) fn follow(

@@ -11,9 +11,10 @@ use mesh_model::resources::{GenericResource, Platform, Preference, Resources};
 use mesh_model::service::{Endpoint, Port, PublishMode};
 use mesh_model::state::TaskState;
 use mesh_model::task::{Task, TaskSpec};
+use mesh_placement::Candidate;
 use proptest::prelude::*;
 
-use super::{Candidate, Decision, Failures, schedule};
+use super::{Decision, Failures, schedule};
 
 const SERVICE: ServiceId = ServiceId::from_u128(7);
 

@@ -22,7 +22,7 @@ use tar::{Builder, EntryType, Header};
 
 use super::copy_mounts;
 pub use super::copy_request::VolumeSource;
-pub use super::copy_request::{CopyAction, CopyRequest};
+pub use super::copy_request::{CopyAction, CopyRequest, FileOwner};
 use crate::PathStat;
 
 /// The name of GNU tar's pseudo-entry for long names.
@@ -55,8 +55,8 @@ pub fn run(request: &str) -> io::Result<()> {
     match (enter(&request), request.act) {
         (Err(error), _) => send_reply(&mut out, &error.into()),
         (Ok(()), CopyAction::Read) => read(&request.path, &descriptors, &mut out),
-        (Ok(()), CopyAction::Write(owner)) => {
-            send_reply(&mut out, &write(&request.path, owner, io::stdin().lock()).unwrap_or_else(Reply::from))
+        (Ok(()), CopyAction::Write(owner, user)) => {
+            send_reply(&mut out, &write(&request.path, owner, user, io::stdin().lock()).unwrap_or_else(Reply::from))
         }
     }
 }
@@ -212,7 +212,7 @@ fn put(
 }
 
 /// Extracts an archive into an existing directory.
-fn write(path: &Path, owner: Option<(u32, u32)>, from: impl Read) -> io::Result<Reply> {
+fn write(path: &Path, owner: FileOwner, user: (u32, u32), from: impl Read) -> io::Result<Reply> {
     let path = fs::canonicalize(Path::new("/").join(path))?;
     let found = fs::metadata(&path)?;
     if !found.is_dir() {
@@ -220,16 +220,15 @@ fn write(path: &Path, owner: Option<(u32, u32)>, from: impl Read) -> io::Result<
     }
     let mut archive = tar::Archive::new(from);
     archive.set_preserve_permissions(true);
-    archive.set_preserve_ownerships(owner.is_none());
+    archive.set_preserve_ownerships(owner == FileOwner::Archive);
     archive.set_unpack_xattrs(true);
     for entry in archive.entries()? {
         let mut entry = entry?;
         let target =
             path.join(PathBuf::from_iter(entry.path()?.components().filter(|part| *part != Component::RootDir)));
         let is_dir = entry.header().entry_type().is_dir();
-        if let Ok(there) = fs::symlink_metadata(&target)
-            && there.is_dir() != is_dir
-        {
+        let there = fs::symlink_metadata(&target).ok();
+        if there.as_ref().is_some_and(|there| there.is_dir() != is_dir) {
             let (a, b) = if is_dir { ("non-directory", "directory") } else { ("directory", "non-directory") };
             let why = format!("cannot overwrite {a} \"{}\" with {b}", target.display());
             return Ok(Reply::Refused(why));
@@ -238,7 +237,11 @@ fn write(path: &Path, owner: Option<(u32, u32)>, from: impl Read) -> io::Result<
         if entry.path()?.components().any(|part| part == Component::ParentDir) {
             return Ok(Reply::Refused(format!("\"{}\" escapes {}", target.display(), path.display())));
         }
-        let give = |path: &Path| owner.map_or(Ok(()), |(user, group)| lchown(path, Some(user), Some(group)));
+        let kept = there.filter(|there| owner == FileOwner::Place && !there.is_symlink());
+        if is_dir && kept.is_some() {
+            continue;
+        }
+        let give = |path: &Path| give(path, owner, user, kept.as_ref());
         let is_file = entry.header().entry_type().is_file() && !entry.path_bytes().ends_with(b"/");
         match target.parent().filter(|_| is_file) {
             Some(parent) => {
@@ -253,6 +256,18 @@ fn write(path: &Path, owner: Option<(u32, u32)>, from: impl Read) -> io::Result<
         }
     }
     Ok(Reply::Found(describe(&path, b".", &found)))
+}
+
+/// Sets the owner of a new entry. `kept` is the file whose owner and mode it takes.
+fn give(path: &Path, owner: FileOwner, user: (u32, u32), kept: Option<&Metadata>) -> io::Result<()> {
+    let (uid, gid) = match (owner, kept, path.parent()) {
+        (FileOwner::Archive, ..) => return Ok(()),
+        (_, Some(kept), _) => (kept.uid(), kept.gid()),
+        (FileOwner::Place, _, Some(parent)) if user.0 == 0 => fs::metadata(parent).map(|it| (it.uid(), it.gid()))?,
+        (FileOwner::Place | FileOwner::User, ..) => user,
+    };
+    lchown(path, Some(uid), Some(gid))?;
+    kept.filter(|_| !path.is_symlink()).map_or(Ok(()), |kept| fs::set_permissions(path, kept.permissions()))
 }
 
 #[cfg(test)]
@@ -300,7 +315,7 @@ mod tests {
             assert_eq!(names, expected);
             let destination = to.path().join(top).join("place");
             fs::create_dir_all(&destination).unwrap();
-            assert!(matches!(write(&destination, None, archive).unwrap(), Reply::Found(_)));
+            assert!(matches!(write(&destination, FileOwner::Archive, (0, 0), archive).unwrap(), Reply::Found(_)));
             assert_eq!(fs::read_to_string(destination.join(top).join("file")).unwrap(), "hello");
             assert_eq!(fs::read_to_string(destination.join(top).join(&long)).unwrap(), "long");
             assert_eq!(fs::read_link(destination.join(top).join("link")).unwrap(), Path::new(&format!("/{long}")));
@@ -334,7 +349,7 @@ mod tests {
         pack(&from.path().join("file"), b"file", &descriptors(), &mut archive).unwrap();
         fs::write(to.path().join("file"), "former").unwrap();
         for length in [100, 512, 1024, 2511] {
-            write(to.path(), None, &archive.get_ref()[..length]).unwrap_err();
+            write(to.path(), FileOwner::Archive, (0, 0), &archive.get_ref()[..length]).unwrap_err();
             assert_eq!(fs::read_to_string(to.path().join("file")).unwrap(), "former");
             assert_eq!(fs::read_dir(to.path()).unwrap().count(), 1);
         }
@@ -353,13 +368,16 @@ mod tests {
             into.into_inner().unwrap()
         };
         for (name, why) in [(&b"there"[..], "cannot overwrite directory"), (b"../out", "escapes")] {
-            let Reply::Refused(reason) = write(to.path(), None, &archive(name)[..]).unwrap() else {
+            let Reply::Refused(reason) = write(to.path(), FileOwner::Archive, (0, 0), &archive(name)[..]).unwrap()
+            else {
                 panic!("{name:?} was taken");
             };
             assert!(reason.contains(why), "{reason}");
         }
         fs::write(to.path().join("file"), "").unwrap();
-        let Reply::Refused(reason) = write(&to.path().join("file"), None, &archive(b"a")[..]).unwrap() else {
+        let Reply::Refused(reason) =
+            write(&to.path().join("file"), FileOwner::Archive, (0, 0), &archive(b"a")[..]).unwrap()
+        else {
             panic!("a file was taken for a directory");
         };
         assert!(reason.contains("not a directory"), "{reason}");

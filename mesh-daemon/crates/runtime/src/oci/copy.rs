@@ -18,7 +18,7 @@ use super::mounting::{self, Holds, VolumeMount};
 use super::state_dir::{self, Phase, Record, StateDir};
 use super::volumes::name_of;
 use super::{Inner, blocking, details, rootfs};
-use crate::{ContainerId, FileStream, PathStat, RuntimeError, SERVICE_TASK_LABEL, State};
+use crate::{ContainerId, FileOwner, FileStream, PathStat, RuntimeError, SERVICE_TASK_LABEL, State};
 
 /// Maximum size of the reply, which holds up to two paths.
 const MAX_REPLY_BYTES: u64 = 64 << 10;
@@ -68,18 +68,17 @@ impl Inner {
         Ok((found, stream::unfold(inside, next).boxed()))
     }
 
-    /// Extracts an archive into a container directory. Files belong to the container's user if requested, otherwise to the
-    /// owners in the archive.
+    /// Extracts an archive into a container directory.
     pub(super) async fn write_files(
         self: &Arc<Self>,
         id: &ContainerId,
         path: &Path,
         mut archive: FileStream,
-        as_user: bool,
+        owner: FileOwner,
     ) -> Result<(), RuntimeError> {
         let (directory, volumes) = self.mounted(id, path).await?;
-        let owner = if as_user { Some(user(&directory)?) } else { None };
-        let mut inside = self.enter(&directory, volumes, path, CopyAction::Write(owner))?;
+        let user = if owner == FileOwner::Archive { (0, 0) } else { user(&directory)? };
+        let mut inside = self.enter(&directory, volumes, path, CopyAction::Write(owner, user))?;
         if let Some(mut input) = inside.child.stdin.take() {
             while let Some(chunk) = archive.next().await {
                 let chunk = chunk.map_err(|error| failed(id, error.to_string()))?;

@@ -9,8 +9,20 @@ use serde::{Deserialize, Serialize};
 pub enum CopyAction {
     /// Write an archive of the path to stdout.
     Read,
-    /// Extract an archive from stdin into the directory, optionally overriding the uid and gid.
-    Write(Option<(u32, u32)>),
+    /// Extract an archive from stdin into the directory. The numbers are the uid and gid of the container's user.
+    Write(FileOwner, (u32, u32)),
+}
+
+/// To whom uploaded files belong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FileOwner {
+    /// Their owners in the archive.
+    Archive,
+    /// The container's user.
+    User,
+    /// What exists keeps its owner and mode. A new file belongs to the container's user, or to its directory's owner if that user is root,
+    /// because a database starts as root and goes on as another.
+    Place,
 }
 
 /// The request to the copy process.

@@ -248,9 +248,9 @@ impl ContainerAccess for OciRuntime {
         id: &'a ContainerId,
         path: &'a Path,
         archive: FileStream,
-        as_user: bool,
+        owner: crate::FileOwner,
     ) -> RuntimeFuture<'a, ()> {
-        Box::pin(self.0.write_files(id, path, archive, as_user))
+        Box::pin(self.0.write_files(id, path, archive, owner))
     }
 }
 

@@ -181,6 +181,9 @@ impl Volumes {
         let own = mount.volume.clone().unwrap_or_default();
         let volume = self.root.join(named(name)?);
         check_subpath(&own.subpath)?;
+        if !mount.read_only && mesh_transfer::Standby::new(&volume.join(DATA)).exists() {
+            return Err(crate::ArchiveError::Standby(name.to_owned()).into());
+        }
         // The mount's own options win, so that a service update can change them.
         let mut options = own.driver_options;
         if options.is_empty() {

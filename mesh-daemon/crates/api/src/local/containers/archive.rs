@@ -7,7 +7,7 @@ use axum::extract::{Path, State as AxumState};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use jiff::Timestamp;
-use mesh_runtime::{FileStream, PathStat};
+use mesh_runtime::{FileOwner, FileStream, PathStat};
 use serde_json::json;
 
 use super::{Api, find};
@@ -63,9 +63,13 @@ pub(crate) async fn write(
 ) -> Result<StatusCode, Error> {
     let path = path(&params)?;
     let container = find(&api, &name).await?;
-    let as_user = params.flag("copyUIDGID");
+    let owner = match (params.flag("mesh-keep-owners"), params.flag("copyUIDGID")) {
+        (true, _) => FileOwner::Place,
+        (false, true) => FileOwner::User,
+        (false, false) => FileOwner::Archive,
+    };
     api.runtime()
-        .write_files(&container.id, &path, upload::stream(&api.tasks, body, MAX_BYTES), as_user)
+        .write_files(&container.id, &path, upload::stream(&api.tasks, body, MAX_BYTES), owner)
         .await
         .map_err(|error| runtime_error(&error))?;
     Ok(StatusCode::OK)

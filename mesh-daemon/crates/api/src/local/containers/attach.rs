@@ -67,7 +67,7 @@ pub(crate) async fn attach(
     });
     let chunks = stream::select(logged, written);
     let Some(permit) = permit else { return Ok(framing::answer(chunks, version, one.tty)) };
-    let mut output = framing::framed(chunks, one.tty);
+    let mut output = framing::marked(framing::framed(chunks, one.tty), &params, one.tty);
     let upgrade = hyper::upgrade::on(&mut request);
     api.tasks.spawn(async move {
         match upgrade.await {

@@ -151,6 +151,7 @@ pub(crate) async fn start(
     AxumState(api): Api,
     Path(id): Path<String>,
     Extension(version): Extension<Version>,
+    params: Params,
     mut request: Request,
 ) -> Result<Response, Error> {
     let upgrade = if request.headers().contains_key(header::UPGRADE) {
@@ -182,7 +183,7 @@ pub(crate) async fn start(
     if upgrade.is_none() && !how.detach {
         return Ok(framing::answer(chunks, version, tty));
     }
-    let mut output = framing::framed(chunks, tty);
+    let mut output = framing::marked(framing::framed(chunks, tty), &params, tty);
     api.tasks.spawn(async move {
         if let Some((upgrade, _permit)) = upgrade.filter(|_| !how.detach) {
             match upgrade.await {

@@ -5,7 +5,7 @@ use std::io::{self, BufReader};
 use std::path::Path;
 use std::sync::Arc;
 
-use mesh_transfer::Part;
+use mesh_transfer::{Part, Standby};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio::runtime::Handle;
 use tokio_util::io::{StreamReader, SyncIoBridge};
@@ -54,7 +54,11 @@ impl Inner {
 
     /// Returns whether the volume has files.
     fn check_import(&self, ImportRequest { volume, replaces, .. }: &ImportRequest) -> Result<bool, RuntimeError> {
-        let has_files = self.plain_volume(volume)?.is_some_and(|data| volume_marks::has_files(&data));
+        let data = self.plain_volume(volume)?;
+        if data.as_ref().is_some_and(|data| Standby::new(data).exists()) {
+            return Err(ArchiveError::Standby(volume.clone()).into());
+        }
+        let has_files = data.is_some_and(|data| volume_marks::has_files(&data));
         match self.users_of(std::slice::from_ref(volume))?.pop() {
             Some(user) => Err(ArchiveError::InUse { volume: volume.clone(), container: user.name }.into()),
             None if has_files && !replaces => Err(ArchiveError::HasFiles(volume.clone()).into()),

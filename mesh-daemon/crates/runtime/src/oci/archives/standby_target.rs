@@ -46,7 +46,7 @@ impl Inner {
         let mut passages = gate.passages();
         drop(closure);
         let mut round = Round { scratch: self.scratch()?, first: None, bytes: 0 };
-        let is_whole = copy.is_some_and(|copy| copy.volumes == set.volumes);
+        let is_whole = has_trees(&trees, set) && copy.is_some_and(|copy| copy.volumes == set.volumes);
         let described = if is_whole { trees.clone() } else { round.begin_first(set, bytes)? };
         set.volumes
             .iter()
@@ -78,7 +78,12 @@ impl Inner {
     ) -> Result<Option<StandbyCopy>, RuntimeError> {
         let (trees, _closure) = (self.trees_of(set)?, self.take_over(set.volumes.iter().chain([&set.name]), tokio)?);
         set.volumes.iter().try_for_each(|name| self.plain_volume(name).map(drop))?;
-        let Some(copy) = decoded(Standby::new(&trees).promote().map_err(ArchiveError::Files)?) else { return Ok(None) };
+        let standby = Standby::new(&trees);
+        // Only a promotion that has begun may have taken a tree away.
+        if standby.finish(&mut |_| Ok(())).map_err(ArchiveError::Files)?.is_some() && !has_trees(&trees, set) {
+            return Ok(None);
+        }
+        let Some(copy) = decoded(standby.promote().map_err(ArchiveError::Files)?) else { return Ok(None) };
         let _no_prune = volume_marks::ARRIVING.blocking_lock();
         for name in set.volumes.iter().filter(|name| trees.join(name).exists()) {
             let data = self.volumes.root.join(name).join(DATA);
@@ -187,6 +192,10 @@ impl Round {
         let flags = if volume.exists() { RenameFlags::EXCHANGE } else { RenameFlags::NOREPLACE };
         rename(folder, volume, flags).map_err(RuntimeError::file("put the files in", volume))
     }
+}
+
+fn has_trees(trees: &Path, set: &StandbySet) -> bool {
+    set.volumes.iter().all(|name| trees.join(name).is_dir())
 }
 
 fn decoded(note: Option<Vec<u8>>) -> Option<StandbyCopy> {

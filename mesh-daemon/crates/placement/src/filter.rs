@@ -13,7 +13,8 @@ use mesh_model::task::Task;
 use super::candidate::{Candidate, host_ports};
 
 /// The filters of a task, parsed once for all nodes.
-pub(super) struct Filters<'a> {
+#[derive(Debug)]
+pub struct Filters<'a> {
     task: &'a Task,
     /// None if a constraint is invalid, which rejects every node.
     constraints: Option<Vec<Constraint>>,
@@ -21,13 +22,16 @@ pub(super) struct Filters<'a> {
 }
 
 impl<'a> Filters<'a> {
-    pub(super) fn new(task: &'a Task) -> Self {
+    /// Parses the constraints of a task.
+    #[must_use]
+    pub fn new(task: &'a Task) -> Self {
         let constraints = task.spec.placement.constraints.iter().map(|text| Constraint::parse(text));
         Self { task, constraints: constraints.collect::<Result<_, _>>().ok(), service: task.service_id }
     }
 
     /// The first condition that the node does not meet.
-    pub(super) fn failed_filter(&self, node: &Candidate) -> Option<Filter> {
+    #[must_use]
+    pub fn failed_filter(&self, node: &Candidate) -> Option<Filter> {
         Filter::ALL.into_iter().find(|filter| self.rejects(*filter, node))
     }
 
@@ -70,17 +74,19 @@ fn runs(wanted: &Platform, own: &Platform) -> bool {
 
 /// The number of nodes that each filter rejected.
 #[derive(Debug, Default)]
-pub(super) struct FilterFailures([usize; Filter::ALL.len()]);
+pub struct FilterFailures([usize; Filter::ALL.len()]);
 
 impl FilterFailures {
-    pub(super) fn add(&mut self, filter: Filter) {
+    /// Counts a node that the filter has rejected.
+    pub fn add(&mut self, filter: Filter) {
         if let Some(count) = Filter::ALL.iter().position(|one| *one == filter).and_then(|at| self.0.get_mut(at)) {
             *count += 1;
         }
     }
 
     /// The most frequent filter comes first.
-    pub(super) fn explain(&self) -> Reason {
+    #[must_use]
+    pub fn explain(&self) -> Reason {
         let mut reasons: Vec<_> = Filter::ALL.into_iter().zip(self.0).filter(|(_, nodes)| *nodes > 0).collect();
         reasons.sort_by_key(|(_, nodes)| std::cmp::Reverse(*nodes));
         Reason::NoNode(reasons)

@@ -16,13 +16,14 @@ use super::resources::Available;
 /// A node with its tasks counted.
 #[derive(Debug, Clone)]
 pub struct Candidate {
-    pub(super) node: Arc<Node>,
-    pub(super) available: Available,
-    pub(super) tasks: u64,
-    pub(super) by_service: BTreeMap<ServiceId, u64>,
-    pub(super) host_ports: BTreeSet<(Protocol, u16)>,
+    /// The node.
+    pub node: Arc<Node>,
+    pub(crate) available: Available,
+    pub(crate) tasks: u64,
+    pub(crate) by_service: BTreeMap<ServiceId, u64>,
+    pub(crate) host_ports: BTreeSet<(Protocol, u16)>,
     /// The encrypted networks, if the node cannot encrypt.
-    pub(super) unusable_networks: BTreeSet<NetworkId>,
+    pub(crate) unusable_networks: BTreeSet<NetworkId>,
 }
 
 impl Candidate {
@@ -74,7 +75,7 @@ impl Candidate {
     }
 
     /// Accounts for a newly placed task and returns the generic resources that it claims.
-    pub(super) fn place(&mut self, task: &Task) -> Vec<mesh_model::resources::GenericResource> {
+    pub fn place(&mut self, task: &Task) -> Vec<mesh_model::resources::GenericResource> {
         let got = self.available.claim(&task.spec.resources.reservations);
         self.settle(task);
         got
@@ -89,7 +90,7 @@ impl Candidate {
     }
 
     /// Changes what a task adds to the counts of tasks. It keeps its resources and ports.
-    pub(super) fn recount(&mut self, task: &Task, change: i64) {
+    pub fn recount(&mut self, task: &Task, change: i64) {
         self.tasks = self.tasks.saturating_add_signed(change);
         if let Some(service) = task.service_id {
             let count = self.by_service.entry(service).or_default();
@@ -98,25 +99,32 @@ impl Candidate {
     }
 
     /// Whether any service is cut off on the node, or would be. Two services that call each other would otherwise keep changing places.
-    pub(super) fn is_cut_off(&self) -> bool {
+    #[must_use]
+    pub fn is_cut_off(&self) -> bool {
         let is_isolated = self.node.reported_problems().any(|problem| problem.kind == mesh_model::problem::ISOLATED);
         is_isolated || self.node.cut_off_services().next().is_some()
     }
 
-    pub(crate) fn id(&self) -> mesh_model::id::NodeId {
+    /// The ID of the node.
+    #[must_use]
+    pub fn id(&self) -> mesh_model::id::NodeId {
         self.node.id
     }
 
-    pub(crate) fn task_count(&self) -> u64 {
+    /// The number of its tasks that are not stopping.
+    #[must_use]
+    pub fn task_count(&self) -> u64 {
         self.tasks
     }
 
-    pub(super) fn tasks_of(&self, service: Option<ServiceId>) -> u64 {
+    /// The number of those that belong to a service.
+    #[must_use]
+    pub fn tasks_of(&self, service: Option<ServiceId>) -> u64 {
         service.and_then(|service| self.by_service.get(&service).copied()).unwrap_or(0)
     }
 }
 
 /// The fixed host-mode ports of a task. Dynamic ports never conflict.
-pub(super) fn host_ports(task: &Task) -> impl Iterator<Item = (Protocol, u16)> + '_ {
+pub(crate) fn host_ports(task: &Task) -> impl Iterator<Item = (Protocol, u16)> + '_ {
     task.host_ports().filter(|port| port.published_port != 0).map(|port| (port.protocol, port.published_port))
 }
