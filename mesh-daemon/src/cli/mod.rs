@@ -91,7 +91,7 @@ fn every_query_command_has_json_output() {
     const ACTIONS: &str = "swarm init, swarm join, swarm leave, swarm update, swarm unlock, swarm backup, swarm restore, \
         node update, node promote, node demote, node drain, node rm, service create, service update, service scale, \
         service rollback, service restart, service rm, stack deploy, stack watch, stack cancel, stack rollback, stack rm, network create, network update, network rm, secret create, secret rm, \
-        config create, config rm, image load, image pull, image push, image tag, image rm, volume move, volume export, volume import, volume choose, volume rm, address add, address rm, \
+        config create, config rm, image load, image pull, image push, image tag, image rm, volume move, volume import, volume choose, volume rm, address add, address rm, \
         site root, firewall ban, firewall admit, firewall rm, stop, kill, rm, exec, run, forward, cp, dashboard, system dial-stdio, sysdump, datapath capture, import swarm, completion";
     fn leaves(command: &clap::Command, path: &str, found: &mut Vec<String>) {
         for below in command.get_subcommands() {

@@ -124,6 +124,11 @@ fn fail_over(nodes: &mut Nodes, from: usize, to: usize) {
     until_said(nodes, "meshctl service ps --no-trunc db", &format!("`{choice}`"));
     until_said(nodes, "meshctl doctor", &format!("`{choice}` starts db.1 from its standby copy, which is"));
     assert_eq!(nodes.running(0, "db").unwrap(), [], "mesh has promoted by itself");
+    until_said(
+        nodes,
+        "meshctl volume choose db.1 --node node1",
+        "node node1 has no files of db.1: start from its standby",
+    );
     let said = run(nodes, &choice).stderr;
     assert!(said.contains("starts from its standby copy") && !said.contains("WARNING"), "{said}");
     assert_eq!(nodes.until_running(0, "db", 1).unwrap()[0].1, format!("node{}", to + 1));
@@ -163,6 +168,7 @@ fn a_service_outlives_each_host_in_turn_and_its_standby_follows_drains_and_moves
             .stdout;
     assert_eq!(kept.trim().parse(), Ok(former));
 
+    run(&nodes, "meshctl volume rm --node node3 one two");
     run(&nodes, "meshctl node update --availability active node1; meshctl node drain node3");
     until_copy_on(&nodes, &["node1"]);
     run(&nodes, "meshctl volume move one --to node1");

@@ -52,6 +52,18 @@ impl Standby {
         [NOTE, LAST_NOTE].iter().any(|name| self.beside(name).exists())
     }
 
+    /// The name and the top of each tree.
+    ///
+    /// # Errors
+    /// They cannot be listed.
+    pub fn trees(&self) -> Result<Vec<(String, PathBuf)>, Error> {
+        let named = |entry: fs::DirEntry| (entry.file_name().to_string_lossy().into_owned(), entry.path());
+        let trees = fs::read_dir(&self.trees).and_then(|all| all.map(|entry| entry.map(named)).collect());
+        let mut trees: Vec<_> = trees.map_err(failed("list", &self.trees))?;
+        trees.sort();
+        Ok(trees)
+    }
+
     /// Whether a round has yet to be finished.
     #[must_use]
     pub fn has_round(&self) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! A standby copy is no copy for [`place`](super::place()): it has another name, so no task starts with it until the user has chosen it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,14 +21,21 @@ const MIN_GRACE: Duration = Duration::from_mins(1);
 /// A copy on a node that is away is replaced this long after its interval. A reboot takes less.
 const REPLACEMENT_DELAY: Duration = Duration::from_mins(5);
 
-/// A slot that is to have a standby copy.
+/// The slots that are to have a standby copy and are linked by volumes to which they write. They get one copy of all their volumes, since
+/// two copies with a volume in common could not both be promoted.
 pub struct Wish {
-    /// The slot.
-    pub slot: Slot,
-    /// The time between two instants.
+    /// The slots, by name. Most often there is one.
+    pub slots: Vec<Slot>,
+    /// The shortest time between two instants that one of them asks for.
     pub interval: Duration,
-    /// Its first volume, which has the record.
+    /// Their first volume by name, which has the record.
     pub volume: Arc<Volume>,
+}
+
+impl Wish {
+    fn volumes(&self) -> BTreeSet<&String> {
+        self.slots.iter().flat_map(written).collect()
+    }
 }
 
 /// The way of a round.
@@ -43,6 +50,7 @@ pub struct Route {
 }
 
 /// What users are told of a standby.
+#[derive(Clone)]
 pub struct StandbyStatus {
     /// The volume that has the record.
     pub volume: Arc<Volume>,
@@ -57,12 +65,13 @@ pub struct StandbyStatus {
 }
 
 /// What a node has to do before a slot can start from its standby copy.
-#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Promotion {
     /// The volume that has the record.
     pub of: VolumeId,
     /// The volumes that get their names.
     pub set: StandbySet,
+    /// The other slots whose volumes are among them.
+    pub sharers: Vec<Slot>,
 }
 
 impl StandbyStatus {
@@ -94,14 +103,39 @@ impl Registry {
     /// The wish whose record a volume has. That of a slot which is scaled away goes on, and costs nothing.
     #[must_use]
     pub fn standby_wish(&self, volume: &Volume) -> Option<Wish> {
-        let wishes = volume.claims.iter().filter_map(|claim| self.wish_of(self.claimant(volume, claim)?));
-        wishes.filter(|wish| wish.volume.id == volume.id).min_by_key(|wish| wish.interval)
+        self.wish_of(self.wishers(volume).next()?).filter(|wish| wish.volume.id == volume.id)
+    }
+
+    fn interval_of(&self, slot: &Slot) -> Option<Duration> {
+        standby::interval(&self.services().get(slot.service_id?)?.spec.annotations.labels).ok()?
+    }
+
+    /// The slots with the label that have their data in a volume, and write to it.
+    fn wishers<'a>(&'a self, volume: &'a Volume) -> impl Iterator<Item = Slot> + 'a {
+        let held = volume.claims.iter().filter(|claim| claim.state.is_held());
+        let slots = held.filter_map(|claim| self.claimant(volume, claim));
+        slots.filter(|slot| self.interval_of(slot).is_some() && written(slot).any(|name| *name == volume.source))
     }
 
     fn wish_of(&self, slot: Slot) -> Option<Wish> {
-        let interval = standby::interval(&self.services().get(slot.service_id?)?.spec.annotations.labels).ok()??;
-        let volume = Arc::clone(self.held(&slot.user, written(&slot).next()?)?.0);
-        Some(Wish { slot, interval, volume })
+        self.interval_of(&slot)?;
+        let (mut slots, mut volumes, mut unvisited) = (BTreeMap::new(), BTreeMap::new(), vec![slot]);
+        while let Some(slot) = unvisited.pop() {
+            for (volume, _) in written(&slot).filter_map(|name| self.held(&slot.user, name)) {
+                if volumes.insert(&volume.source, volume).is_none() {
+                    unvisited.extend(self.wishers(volume));
+                }
+            }
+            slots.insert((slot.user.service.clone(), slot.user.slot), slot);
+        }
+        let interval = slots.values().filter_map(|slot| self.interval_of(slot)).min()?;
+        Some(Wish { slots: slots.into_values().collect(), interval, volume: Arc::clone(volumes.pop_first()?.1) })
+    }
+
+    /// The volumes that may have the record of a slot's standby, each with whether it belongs to the slot's present data.
+    fn records_of(&self, slot: &Slot) -> Vec<(Arc<Volume>, bool)> {
+        let own = self.claims(&slot.user).map(|(volume, claim)| (Arc::clone(volume), claim.state.is_held()));
+        self.wish_of(slot.clone()).map(|wish| (wish.volume, true)).into_iter().chain(own).collect()
     }
 
     /// Whether a standby may go: its volume is well, and in the use of a slot that has lost the label, or has its standby elsewhere.
@@ -130,14 +164,18 @@ impl Registry {
         avoided: &BTreeSet<NodeId>,
         now: Timestamp,
     ) -> Result<Route, String> {
-        self.check_source(wish)?;
-        let set = StandbySet { name: wish.volume.standby_name(), volumes: written(&wish.slot).cloned().collect() };
+        let set =
+            StandbySet { name: wish.volume.standby_name(), volumes: wish.volumes().into_iter().cloned().collect() };
+        if set.volumes.len() > MAX_VOLUMES {
+            return Err(format!("it has more than {MAX_VOLUMES} volumes"));
+        }
+        wish.slots.iter().try_for_each(|slot| self.check_source(slot, &wish.volume))?;
         let is_eligible = |node: &&Arc<Node>| {
             let has_own =
                 |name: &String| self.on(node.id, name).is_some_and(|own| self.current_claims(own).next().is_some());
             node.id != wish.volume.node
                 && node.spec.availability != Availability::Drain
-                && wish.slot.allows(node)
+                && wish.slots.iter().all(|slot| slot.allows(node))
                 && !avoided.contains(&node.id)
                 && !set.volumes.iter().any(has_own)
         };
@@ -167,12 +205,9 @@ impl Registry {
     }
 
     /// A round must not replace the standby by files that are not the slot's data, nor pass a part of that for the whole.
-    fn check_source(&self, Wish { slot, volume, .. }: &Wish) -> Result<(), String> {
+    fn check_source(&self, slot: &Slot, volume: &Volume) -> Result<(), String> {
         if !self.is_ready(volume.node) {
             return Err(format!("node {} does not answer", self.hostname(volume)));
-        }
-        if written(slot).count() > MAX_VOLUMES {
-            return Err(format!("it has more than {MAX_VOLUMES} volumes"));
         }
         for source in slot.sources.iter().filter(|source| source.is_writable()) {
             let Some((own, claim)) = self.held(&slot.user, &source.name) else { continue };
@@ -201,20 +236,29 @@ impl Registry {
             volume.standby.as_ref().and_then(|it| it.copy.as_ref()).is_some_and(|copy| copy.node == node)
         };
         let volume = self.named(of).find(|volume| volume.standby_name() == name && is_there(volume))?;
-        Some(self.standby_wish(volume)?.slot.user.service)
+        Some(self.standby_wish(volume)?.slots.first()?.user.service.clone())
     }
 
-    /// All standbys.
+    /// All standbys, once for each of their slots.
     #[must_use]
     pub fn standbys(&self, now: Timestamp) -> Vec<StandbyStatus> {
-        self.volumes().iter().filter_map(|volume| self.status_of(volume, now)).collect()
+        let of_each_slot = |volume: &Arc<Volume>| {
+            let Some(status) = self.status_of(volume, now) else { return Vec::new() };
+            match self.standby_wish(volume) {
+                Some(wish) => {
+                    wish.slots.into_iter().map(|slot| StandbyStatus { slot: Some(slot), ..status.clone() }).collect()
+                }
+                None => vec![status],
+            }
+        };
+        self.volumes().iter().flat_map(of_each_slot).collect()
     }
 
     /// The standby of a slot's present data.
     #[must_use]
     pub fn standby_of(&self, slot: &Slot, now: Timestamp) -> Option<StandbyStatus> {
-        let mut held = self.claims(&slot.user).filter(|(_, claim)| claim.state.is_held());
-        let status = held.find_map(|(volume, _)| self.status_of(volume, now).filter(|it| it.copy.is_some()))?;
+        let mut present = self.records_of(slot).into_iter().filter(|(_, is_present)| *is_present);
+        let status = present.find_map(|(volume, _)| self.status_of(&volume, now).filter(|it| it.copy.is_some()))?;
         Some(StandbyStatus { slot: Some(slot.clone()), ..status })
     }
 
@@ -225,37 +269,62 @@ impl Registry {
         let usable = copy.as_ref().filter(|copy| copy.node != volume.node).and_then(|copy| {
             Some(StandbyCopy { hostname: self.nodes().get(copy.node)?.name().to_owned(), ..copy.clone() })
         });
-        let is_late = wish.as_ref().is_some_and(|wish| match &copy {
+        let is_late = wish.is_some_and(|wish| match &copy {
             Some(copy) => is_older(copy.taken_at, wish.interval + MIN_GRACE.max(wish.interval / 4), now),
             None => is_older(since, MIN_GRACE, now),
         });
-        let slot = wish.map(|wish| wish.slot);
-        Some(StandbyStatus { volume: Arc::clone(volume), slot, copy: usable, is_late, error })
+        Some(StandbyStatus { volume: Arc::clone(volume), slot: None, copy: usable, is_late, error })
     }
 
     /// The standby copy that is meant if the user chooses this node. That of the slot's present data is newer than any files of the
     /// node's own, which a promotion keeps. That of data which the slot has left is not.
     #[must_use]
     pub fn promotion(&self, slot: &Slot, node: NodeId, survey: &Survey) -> Option<Promotion> {
-        let has_own = survey.copies.get(&node).into_iter().flatten().any(|it| it.has_files && slot.mounts(&it.name));
-        let copies = self.claims(&slot.user).filter_map(|(volume, claim)| {
-            let copy =
-                volume.standby.as_ref()?.copy.as_ref().filter(|copy| copy.node == node && volume.node != node)?;
-            (claim.state.is_held() || !has_own).then_some((claim.state.is_held(), copy.taken_at, volume, copy))
-        });
-        let (.., volume, copy) = copies.max_by_key(|(is_held, taken_at, ..)| (*is_held, *taken_at))?;
+        let has_own = has_files(slot, node, survey);
+        let records = self.records_of(slot);
+        let copies =
+            records.iter().filter(|(_, is_present)| *is_present || !has_own).filter_map(|(volume, is_present)| {
+                let copy =
+                    volume.standby.as_ref()?.copy.as_ref().filter(|copy| copy.node == node && volume.node != node)?;
+                // A copy from before a change of the mounts may lack some volumes.
+                let covered = written(slot).filter(|name| copy.volumes.contains(name)).count();
+                Some(((*is_present, covered, copy.taken_at), volume, copy)).filter(|_| covered > 0)
+            });
+        let (_, volume, copy) = copies.max_by_key(|(rank, ..)| *rank)?;
         // Another slot that shares a volume has been promoted first, or has data of its own there.
         let is_taken = |name: &String| {
             self.on(node, name).is_some_and(|own| self.current_claims(own).any(|claim| claim.state.is_held()))
         };
         let volumes = Vec::from_iter(copy.volumes.iter().filter(|name| !is_taken(name)).cloned());
-        (!volumes.is_empty())
-            .then(|| Promotion { of: volume.id, set: StandbySet { name: volume.standby_name(), volumes } })
+        let slots = self.standby_wish(volume).into_iter().flat_map(|wish| wish.slots);
+        let sharers = slots.filter(|other| !other.user.is_alike(&slot.user)).collect();
+        let set = StandbySet { name: volume.standby_name(), volumes };
+        (!set.volumes.is_empty()).then_some(Promotion { of: volume.id, set, sharers })
+    }
+
+    /// Fails if a choice would start a slot without any file, although it has asked for a standby copy and has one.
+    ///
+    /// # Errors
+    /// A sentence for the user.
+    pub fn check_empty_start(&self, slot: &Slot, node: &Node, survey: &Survey) -> Result<(), String> {
+        let is_empty = self.interval_of(slot).is_some() && !has_files(slot, node.id, survey);
+        match self.standby_of(slot, Timestamp::MIN).and_then(|standby| standby.choice()).filter(|_| is_empty) {
+            Some(choice) => Err(format!(
+                "node {} has no files of {slot}: start from its standby copy with {choice}, or remove the label {} to start empty",
+                node.name(),
+                standby::STANDBY_LABEL
+            )),
+            None => Ok(()),
+        }
     }
 
     fn is_ready(&self, node: NodeId) -> bool {
         self.nodes().get(node).is_some_and(|node| node.status.state == NodeState::Ready)
     }
+}
+
+fn has_files(slot: &Slot, node: NodeId, survey: &Survey) -> bool {
+    survey.copies.get(&node).into_iter().flatten().any(|it| it.has_files && slot.mounts(&it.name))
 }
 
 /// The named volumes to which a slot can write.

@@ -162,6 +162,46 @@ fn a_choice_takes_the_standby_of_the_present_data_before_an_earlier_copy_of_that
     }
 }
 
+/// A second service with the label writes to `data` too, and to a volume of its own.
+fn share(tx: &mut Tx, own: &str) {
+    let (id, mut spec) = (ServiceId::from_u128(2), tx.services().get(DB).unwrap().spec.clone());
+    spec.annotations.name = "sibling".to_owned();
+    spec.task.container.mounts.push(mount(MountKind::Volume, own));
+    tx.create(Service::new(id, spec)).unwrap();
+    let claim =
+        Claim::new(Slot::of_service(tx.services().get(id).unwrap(), 1).unwrap().user, Some(id), ClaimState::Bound);
+    hold(tx, VolumeId::from_u128(2), own, 1);
+    tx.modify::<Volume>(VolumeId::from_u128(2), |it| it.claims = vec![claim.clone()]).unwrap();
+    tx.modify::<Volume>(DATA, |it| it.claims.push(claim.clone())).unwrap();
+}
+
+#[test]
+fn slots_with_a_volume_in_common_get_one_copy_of_all_their_volumes() {
+    let cases: [(Change, _); 2] = [(|tx| share(tx, "a"), ["a", "data"]), (|tx| share(tx, "z"), ["data", "z"])];
+    for (change, expected) in cases {
+        let registry = swarm(change);
+        let wishes = Vec::from_iter(registry.volumes().iter().filter_map(|volume| registry.standby_wish(volume)));
+        let [wish] = &wishes[..] else { panic!("{} wishes", wishes.len()) };
+        assert_eq!(registry.standby_route(wish, None, &BTreeSet::new(), after(60)).unwrap().set.volumes, expected);
+        assert_eq!((wish.slots.len(), wish.volume.source.as_str()), (2, expected[0]));
+    }
+}
+
+#[test]
+fn a_choice_takes_the_copy_with_all_volumes_before_a_newer_one_with_some() {
+    let registry = swarm(|tx| {
+        share(tx, "a");
+        let volumes = vec!["a".to_owned(), "data".to_owned()];
+        let copy = StandbyCopy { node: node(2), hostname: String::new(), volumes, taken_at: after(-5) };
+        let standby = Standby { copy: Some(copy), ..Standby::default() };
+        tx.modify::<Volume>(VolumeId::from_u128(2), |it| it.standby = Some(standby.clone())).unwrap();
+    });
+    let slot = Slot::of_service(registry.services().named("sibling").unwrap(), 1).unwrap();
+    let promotion = registry.promotion(&slot, node(2), &Survey::default()).unwrap();
+    assert_eq!(promotion.set.volumes, ["a", "data"]);
+    assert_eq!(Vec::from_iter(promotion.sharers.iter().map(ToString::to_string)), ["db.1"]);
+}
+
 #[test]
 fn a_copy_is_kept_from_removal_while_a_slot_asks_for_it() {
     let is_protected = |change, at| {

@@ -10,6 +10,7 @@ use axum::{Extension, Json};
 use mesh_runtime::{RuntimeError, Volume, VolumeSpec, VolumeUsage, VolumeUser, volume_marks};
 use serde_json::{Value, json};
 
+use super::containers::remove_if_history;
 use super::{engine, volume_guard};
 use crate::convert::event;
 use crate::http::body;
@@ -110,10 +111,14 @@ pub(crate) async fn create(
 
 pub(crate) async fn remove(State(api): Api, Path(name): Path<String>, params: Params) -> Result<StatusCode, Error> {
     volume_guard::check_removal(&api, &name).await?;
-    match destroy(&api, &name).await {
-        Ok(_) => Ok(StatusCode::NO_CONTENT),
-        Err(RuntimeError::NoVolume { .. }) if params.flag("force") => Ok(StatusCode::NO_CONTENT),
-        Err(error) => Err(runtime_error(&error)),
+    loop {
+        match destroy(&api, &name).await {
+            Ok(_) => return Ok(StatusCode::NO_CONTENT),
+            Err(RuntimeError::NoVolume { .. }) if params.flag("force") => return Ok(StatusCode::NO_CONTENT),
+            // No service needs this copy, so the tasks that once ran with it do not hold it.
+            Err(RuntimeError::VolumeInUse { by, .. }) if remove_if_history(&api, &by.to_string()).await? => {}
+            Err(error) => return Err(runtime_error(&error)),
+        }
     }
 }
 

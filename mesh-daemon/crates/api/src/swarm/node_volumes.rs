@@ -64,7 +64,8 @@ fn recorded(registry: &Registry, node: &Node, standbys: &[(StandbyStatus, types:
         ..types::Volume::default()
     };
     let mut recorded = Vec::from_iter(registry.volumes().by_key(Key::Node(node.id)).map(volume));
-    let kept = standbys.iter().filter(|(status, _)| status.copy.as_ref().is_some_and(|copy| copy.node == node.id));
+    let of_each_copy = standbys.chunk_by(|one, next| one.0.volume.id == next.0.volume.id).filter_map(<[_]>::first);
+    let kept = of_each_copy.filter(|(status, _)| status.copy.as_ref().is_some_and(|copy| copy.node == node.id));
     recorded.extend(kept.map(|(status, shown)| types::Volume {
         name: status.volume.standby_name(),
         state: types::STANDBY_STATE.to_owned(),

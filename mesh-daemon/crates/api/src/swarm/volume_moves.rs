@@ -130,7 +130,9 @@ pub(crate) async fn choose(
     let promotion = Registry::new(&view).promotion(&slot, node.id, &found);
     let promoted = match &promotion {
         Some(promotion) => Some(promote(&api, promotion, &node).await?),
-        None => None,
+        None => {
+            Registry::new(&view).check_empty_start(&slot, &node, &found).map(|()| None).map_err(Error::precondition)?
+        }
     };
     api.update(|tx| {
         promotion.iter().try_for_each(|promotion| change_standby(tx, promotion, |standby| standby.replace(None)))?;
@@ -160,7 +162,13 @@ pub(crate) async fn choose(
         let (age, time) = (copy.age(api.node.now()), copy.taken_at);
         format!("{slot} starts from its standby copy of {time:.0}, which is {age:#} old. Later writes stay in the former copy")
     });
-    Ok(Json(types::Updated { warnings: Some(warnings.chain(origin).collect()), ..types::Updated::default() }))
+    let sharers = promotion.iter().flat_map(|promotion| &promotion.sharers).map(|other| {
+        format!("That copy has the volumes of {other} too: run `meshctl volume choose {other} --node {}`", node.name())
+    });
+    Ok(Json(types::Updated {
+        warnings: Some(warnings.chain(origin).chain(sharers).collect()),
+        ..types::Updated::default()
+    }))
 }
 
 /// Returns the copy as its node has it. If that has none, a repetition of the choice takes what the node has.

@@ -32,7 +32,9 @@ fn check_standby(spec: &ServiceSpec) -> Result<(), Error> {
     let why = match standby::interval(&spec.annotations.labels).map_err(Error::invalid)? {
         None => return Ok(()),
         Some(_) if !matches!(spec.mode, ServiceMode::Replicated { .. }) => "it is global or a job".to_owned(),
-        Some(_) if !spec.keeps_data() => format!("its label {VOLUMES_LABEL} lets it start without its data"),
+        Some(_) if !spec.keeps_data() => {
+            format!("it writes to no volume, or its label {VOLUMES_LABEL} lets it start without its data")
+        }
         Some(_) if spec.task.container.shared_writable_mounts().any(is_plain) => return Ok(()),
         Some(_) => "it writes to no named volume without options".to_owned(),
     };

@@ -135,6 +135,16 @@ pub(crate) async fn remove(AxumState(api): Api, Path(name): Path<String>, params
     Ok(StatusCode::NO_CONTENT)
 }
 
+/// Removes a container if it is that of a service's task which has ended, and returns whether it was.
+pub(crate) async fn remove_if_history(api: &ApiContext, id: &str) -> Result<bool, Error> {
+    let container = find(api, id).await?;
+    let is_history = is_service(&container) && matches!(container.state, State::Exited(_));
+    if !is_history || is_active(api, &container).await {
+        return Ok(false);
+    }
+    remove_container(api, &container).await.map(|()| true)
+}
+
 async fn remove_container(api: &ApiContext, container: &Status) -> Result<(), Error> {
     match container.task.filter(|_| !is_service(container)) {
         Some(task) => {

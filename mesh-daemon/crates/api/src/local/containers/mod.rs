@@ -40,7 +40,7 @@ use crate::{ApiContext, runtime_error};
 pub(crate) use self::archive::{read as read_files, stat as stat_files, write as write_files};
 pub(crate) use self::attach::{attach, resize};
 pub(crate) use self::change::{connect, disconnect, rename, update};
-pub(crate) use self::control::{kill, prune, remove, stop, wait};
+pub(crate) use self::control::{kill, prune, remove, remove_if_history, stop, wait};
 pub(crate) use self::endpoints::complete;
 pub(crate) use self::exec::{
     Execs, create as create_exec, inspect as inspect_exec, resize as resize_exec, start as start_exec,

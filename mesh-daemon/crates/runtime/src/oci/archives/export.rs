@@ -141,7 +141,10 @@ impl Export {
     /// The archive gets its end only if `check` passes after the last file.
     fn send(&mut self, roots: Vec<PathBuf>, check: impl Fn() -> Result<(), ArchiveError>) -> Result<(), RuntimeError> {
         self.accept();
-        let trees = Vec::from_iter(self.request.volumes.iter().cloned().zip(roots));
+        let trees = match &roots[..] {
+            [root] if Standby::new(root).exists() => Standby::new(root).trees().map_err(ArchiveError::Files)?,
+            _ => Vec::from_iter(self.request.volumes.iter().cloned().zip(roots)),
+        };
         let mut out = BufWriter::with_capacity(CHUNK_BYTES, self.client.clone());
         let packed = mesh_transfer::pack(&trees, &mut out);
         check().and(packed.map_err(ArchiveError::Files))?;
