@@ -65,6 +65,19 @@ fn a_replica_leaves_a_node_that_has_all_unless_that_could_harm() {
     }
 }
 
+/// The only other node that may take `port2` has its host port in use.
+fn a_check_foresees_ports_and_jobs(nodes: &Nodes) {
+    let create = "service create -q --no-resolve-image -p mode=host,published=8099,target=7000";
+    meshctl(nodes, &format!("{create} --name port1 --constraint node.hostname==node1 {IMAGE}"));
+    meshctl(nodes, &format!("{create} --name port2 --constraint node.hostname!=node3 {IMAGE}"));
+    let job = "service create -d --no-resolve-image --mode replicated-job --constraint node.hostname==node2";
+    meshctl(nodes, &format!("{job} --name job {IMAGE}"));
+    nodes.until("the job runs", |nodes| Ok(attempt(nodes, "node drain --check node2").0.contains("job job"))).unwrap();
+    let (verdict, is_safe) = attempt(nodes, "node drain --check node2");
+    assert!(!is_safe && verdict.contains("port2 has no task") && verdict.contains("port already in use"), "{verdict}");
+    meshctl(nodes, "service rm port1 port2 job");
+}
+
 #[test]
 fn a_drain_says_what_would_stop_and_a_dead_host_is_one_finding_also_for_readers() {
     let _turn = turn();
@@ -104,16 +117,7 @@ volumes: {{data: {{}}}}"
     );
     meshctl(&nodes, "service rm local");
     meshctl(&nodes, "node update --availability active node2");
-    // The only other node that may take `port2` has its host port in use.
-    let create = "service create -q --no-resolve-image -p mode=host,published=8099,target=7000";
-    meshctl(&nodes, &format!("{create} --name port1 --constraint node.hostname==node1 {IMAGE}"));
-    meshctl(&nodes, &format!("{create} --name port2 --constraint node.hostname!=node3 {IMAGE}"));
-    let job = "service create -d --no-resolve-image --mode replicated-job --constraint node.hostname==node2";
-    meshctl(&nodes, &format!("{job} --name job {IMAGE}"));
-    nodes.until("the job runs", |nodes| Ok(attempt(nodes, "node drain --check node2").0.contains("job job"))).unwrap();
-    let (verdict, is_safe) = attempt(&nodes, "node drain --check node2");
-    assert!(!is_safe && verdict.contains("port2 has no task") && verdict.contains("port already in use"), "{verdict}");
-    meshctl(&nodes, "service rm port1 port2 job");
+    a_check_foresees_ports_and_jobs(&nodes);
     let (verdict, is_safe) = attempt(&nodes, "node drain --check node3");
     assert!(!is_safe && verdict.lines().count() == 2 && verdict.contains("shop_db has no task"), "{verdict}");
     nodes.until("all is well", |nodes| Ok(attempt(nodes, "doctor").1)).unwrap();

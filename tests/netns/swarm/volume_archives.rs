@@ -79,15 +79,23 @@ fn an_export_is_one_instant_and_an_import_is_whole_or_nothing() {
     assert_eq!(stopped(), "stopped\n");
     until_counting(&nodes);
     until_tidy(&nodes);
-    let ballast = nodes.nodes[1].root().join("ballast");
+    let (large, ballast) = (volumes(&nodes).join("one/_data/large"), nodes.nodes[1].root().join("ballast"));
+    std::fs::write(&large, vec![1; 50 << 20]).unwrap();
     harness::disk::fill(&ballast).unwrap();
     let file = std::fs::File::options().write(true).open(&ballast).unwrap();
     file.set_len(file.metadata().unwrap().len() - (10 << 20)).unwrap();
     assert_refused(&nodes, "meshctl volume export -o none.tar one", "no room for a copy");
     assert_refused(&nodes, "meshctl volume import --node node2 new <one.tar", "too little room");
+    let metrics = "curl -s --unix-socket ${DOCKER_HOST#unix://} http://mesh/metrics";
+    let is_full = |nodes: &Nodes| anyhow::Ok(shell(nodes, metrics).run()?.stdout.contains("=\"disk_full\""));
+    nodes.until("the disk is full", is_full).unwrap();
+    assert_refused(&nodes, "meshctl volume export --stop -o none.tar one", "scale it to 0");
+    file.set_len(file.metadata().unwrap().len() - (40 << 20)).unwrap();
+    nodes.until("the disk has some room", |nodes| Ok(!is_full(nodes)?)).unwrap();
+    assert_refused(&nodes, "meshctl volume export -o none.tar one", "no room for a copy");
     assert_eq!(stopped(), "stopped\n");
     drop(file);
-    std::fs::remove_file(ballast).unwrap();
+    [ballast, large].iter().for_each(|path| std::fs::remove_file(path).unwrap());
     until_counting(&nodes);
 
     run(&nodes, "meshctl service scale db=0; meshctl volume export -o last.tar one; ! test -e none.tar");

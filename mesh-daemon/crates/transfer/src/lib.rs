@@ -4,7 +4,7 @@
 //! which nothing has changed. Owners, modes, times, links, holes, special files and extended attributes are kept. Both sides go by
 //! descriptors of directories and single names, so neither follows a link.
 //!
-//! A [`Mirror`] is such a copy on the same host, and a [`Standby`] one that is whole at all times. [`pack`] and [`unpack`] turn a tree that nothing changes into a tar archive, and back.
+//! A [`Mirror`] is such a copy on the same host, and a [`Standby`] one that is whole at all times. [`pack()`] and [`unpack()`] turn a tree that nothing changes into a tar archive, and back.
 
 #[cfg(test)]
 mod archive_tests;

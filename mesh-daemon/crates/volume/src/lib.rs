@@ -1,7 +1,7 @@
 //! Decides on which node a slot has its data, from the stored volumes and a [`Survey`] of the nodes. It does no I/O, and orders nothing by
 //! a clock. docs/design/volumes.md has the states and invariants, and the manager's simulation checks them.
 //!
-//! [`place`] is the one rule of placement. It reads a [`Registry`], a working copy of the store, whose methods record what tasks have done
+//! [`place()`] is the one rule of placement. It reads a [`Registry`], a working copy of the store, whose methods record what tasks have done
 //! and what users have chosen. The leader's controller commits those changes. The API runs the same rule to refuse a spec early.
 
 mod admission;

@@ -191,7 +191,7 @@ impl Registry {
         Slot::of_service(service, claim.user.slot).filter(|slot| slot.source(&volume.source).is_some())
     }
 
-    /// The claims that have a [claimant](Self::claimant). Without any, the volume is released.
+    /// The claims that have a claimant. Without any, the volume is released.
     pub fn current_claims<'a>(&'a self, volume: &'a Volume) -> impl Iterator<Item = &'a Claim> {
         volume.claims.iter().filter(move |claim| self.claimant(volume, claim).is_some())
     }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -230,10 +231,7 @@ impl RunningMember {
         context.doctor.send_replace(Some(Arc::new(doctor(&context, parts.clone()))));
         let role = LocalRole::new(parts, context.paths.clone(), context.stores.clone(), context.seal_after.subscribe());
         let (renewing, stopping) = (Arc::clone(&role.renewal), stop.clone());
-        tasks.spawn(async move {
-            renewing.run(stopping).await;
-            Ok(())
-        });
+        tasks.spawn(async move { renewing.run(stopping).await }.map(Ok));
         let (receiver, watching) = LeaderWatch::start(own.node, &context, &remotes, gossip.members());
         tasks.spawn(until(stop.clone(), watching));
         let stopping = stop.clone();

@@ -11,6 +11,7 @@ use axum::response::IntoResponse as _;
 use mesh_control::find;
 use mesh_model::id::NodeId;
 use mesh_model::node::Node;
+use mesh_model::problem::DISK_FULL;
 use mesh_runtime::{ExportRequest, Exported, ImportRequest};
 
 use super::node_volumes::other_node;
@@ -38,6 +39,9 @@ pub(crate) async fn export(
     params: Params,
     request: Request<Body>,
 ) -> Result<Response<Body>, Error> {
+    if params.flag("stop") && node != "self" {
+        check_restart(&*find::<Node>(&*api.view().await?, &node)?)?;
+    }
     if let Some(other) = elsewhere(&api, &node).await? {
         return relay(&api, other, request).await;
     }
@@ -67,6 +71,17 @@ pub(crate) async fn import(
     let imported = api.runtime().import_volume(wanted, upload::stream(&api.tasks, request.into_body(), u64::MAX)).await;
     let replaced = imported.map_err(|error| runtime_error(&error))?.unwrap_or_default();
     Ok(Json(types::ImportedVolume { replaced, ..types::ImportedVolume::default() }).into_response())
+}
+
+/// The orchestrator stops no task with data on a full disk, so the export would wait in vain.
+fn check_restart(node: &Node) -> Result<(), Error> {
+    if node.reported_problems().any(|problem| problem.kind == DISK_FULL) {
+        return Err(Error::precondition(format!(
+            "the disk of node {} is full, so a service might not start again: free some, or scale it to 0 and export without --stop",
+            node.name()
+        )));
+    }
+    Ok(())
 }
 
 async fn elsewhere(api: &ApiContext, node: &str) -> Result<Option<NodeId>, Error> {
