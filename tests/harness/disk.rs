@@ -29,7 +29,7 @@ pub enum FileSystem {
 }
 
 /// Mounts a new file system from a sparse file beside the directory. Its loop device goes with the mount.
-pub(crate) fn mount_new(at: &Path, mib: u32, kind: FileSystem) -> Result<()> {
+pub fn mount_new(at: &Path, mib: u32, kind: FileSystem) -> Result<()> {
     let file = at.with_extension("disk");
     std::fs::create_dir_all(at)?;
     File::create(&file)?.set_len(u64::from(mib) << 20)?;
@@ -39,6 +39,12 @@ pub(crate) fn mount_new(at: &Path, mib: u32, kind: FileSystem) -> Result<()> {
         FileSystem::Btrfs => r#"mkfs.btrfs -q "$0" && mount -o loop "$0" "$1""#,
     };
     Cmd::new(None, ["sh".as_ref(), "-c".as_ref(), script.as_ref(), file.as_os_str(), at.as_os_str()]).run().map(drop)
+}
+
+/// Has a file system of [`mount_new`] write to the machine's disk, and not to a second copy of its pages in memory.
+pub fn bypass_page_cache(at: &Path) -> Result<()> {
+    let script = r#"losetup --direct-io=on "$(findmnt --noheadings --first-only --output SOURCE "$0")""#;
+    Cmd::new(None, ["sh".as_ref(), "-c".as_ref(), script.as_ref(), at.as_os_str()]).run().map(drop)
 }
 
 /// Shuts a file system of [`mount_new`] down without a flush, and mounts it again.

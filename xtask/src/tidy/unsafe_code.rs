@@ -15,6 +15,7 @@ const ALLOWED: &[(&str, &str)] = &[
         "maps whose types are known at run time only, by the raw system call",
     ),
     ("mesh-daemon/crates/datapath/src/sys.rs", "commands of the raw system call that aya does not have"),
+    ("mesh-daemon/crates/transfer/src/clones/fiemap.rs", "an ioctl that no library wraps for a range"),
     ("mesh-daemon/crates/base/src/malloc.rs", "tunes and trims the C library's allocator"),
     ("mesh-ebpf/recipe.rs", "sets a variable of its own environment, which edition 2024 calls unsafe"),
     ("mesh-ebpf/src/access.rs", "lookups give raw pointers into its own maps"),

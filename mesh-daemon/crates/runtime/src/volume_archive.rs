@@ -49,6 +49,11 @@ pub trait StandbyLink: io::Read + io::Write + Send {
     fn hear(&mut self) -> io::Result<Message>;
 }
 
+/// The remedies for a pause that is too short, by whether the file system clones files.
+const WITH_CLONES: &str = "it needs a faster disk or more cores, or the database's own replication";
+const WITHOUT_CLONES: &str =
+    "it needs more cores and memory for those files, or XFS or Btrfs, on which they are not read whole";
+
 /// Each is a sentence for the user, with its remedy.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages say it")]
@@ -61,7 +66,7 @@ pub enum ArchiveError {
     HasFiles(String),
     #[error(
         "the changed files cannot be copied within a pause of one second, and the service goes on: add --stop, which stops it \
-         meanwhile. On XFS and Btrfs, the pause does not grow with the size of the files"
+         meanwhile"
     )]
     TooLarge,
     #[error(
@@ -73,14 +78,14 @@ pub enum ArchiveError {
     NoPause(String),
     #[error("container {0} has not stopped or finished starting in time")]
     Restless(String),
-    #[error("a container has started with the volume during its export: try again")]
+    #[error(
+        "a container has started with the volume during its export, or a round has renewed that standby copy: try again"
+    )]
     Started,
     #[error("this node runs {0} exports and imports already: try again later")]
     Busy(usize),
-    #[error(
-        "its changed files take more than a pause of one second. On XFS and Btrfs, the pause does not grow with their size"
-    )]
-    Slow,
+    #[error("its changed files take more than a pause of one second: {}", if *clones { WITH_CLONES } else { WITHOUT_CLONES })]
+    Slow { clones: bool },
     #[error("its volumes have no files, or were replaced")]
     Emptied,
     #[error("the disk has no room for {mib} MiB")]

@@ -14,6 +14,8 @@ use super::path_in;
 const MAX_XATTR: usize = 64 << 10;
 /// Each host's policy gives this one, and another host may have none.
 const SELINUX: &[u8] = b"security.selinux";
+/// The properties of Btrfs, such as its compression, which another file system refuses.
+const BTRFS: &[u8] = b"btrfs.";
 /// The beginnings of the names that Linux has. An archive from another system may have others.
 const NAMESPACES: [&str; 4] = ["user.", "security.", "trusted.", "system.posix_acl_"];
 
@@ -113,7 +115,7 @@ impl Attributes {
                     fs::lsetxattr(path_in(parent, entry), &name[..], value, XattrFlags::empty())
                 }
             };
-            if name != SELINUX {
+            if name != SELINUX && !name.starts_with(BTRFS) {
                 set?;
             }
         }

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use mesh_fuzz::Target;
 
-use super::{END_OF_ARCHIVE, Part, Pass, describe, pack, receive, unpack};
+use super::{END_OF_ARCHIVE, Part, Pass, Writers, describe, pack, receive, unpack};
 
 /// Two passes: one that makes every kind of entry, and one that changes and removes some.
 fn seed() -> Vec<u8> {
@@ -18,7 +18,7 @@ fn seed() -> Vec<u8> {
             before: &mut &before[..],
             after: &mut manifest,
             out: &mut out,
-            settled: None,
+            writers: Writers::Still,
             progress: &mut |_| Ok(()),
         }
         .send(from)

@@ -9,11 +9,13 @@
 #[cfg(test)]
 mod archive_tests;
 mod attributes;
+mod clones;
 #[cfg(test)]
 mod fuzz;
 mod layout;
 mod mirror;
 mod pack;
+mod parallel;
 mod receive;
 mod send;
 mod standby;
@@ -36,11 +38,13 @@ use mesh_base::tree::{Visit, Walk};
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
+pub use self::clones::Baselines;
 use self::layout::{Layout, room_for, room_for_data};
 pub use self::mirror::Mirror;
 pub use self::pack::{END_OF_ARCHIVE, pack};
+pub use self::parallel::threads;
 pub use self::receive::receive;
-pub use self::send::{Pass, describe};
+pub use self::send::{Pass, Summary, describe};
 pub use self::standby::Standby;
 pub use self::unpack::{Part, unpack};
 
@@ -65,6 +69,27 @@ impl Error {
     #[must_use]
     pub fn kind(&self) -> io::ErrorKind {
         self.source.kind()
+    }
+}
+
+/// Whether a tree may change during a pass.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Writers {
+    /// It may, and the pass takes one core.
+    Running {
+        /// The time before which a ctime is proof that a file has not changed, as [`settle`] finds it.
+        settled: Option<SystemTime>,
+    },
+    /// They are frozen or stopped. They wait for the pass, so it takes [all cores](threads).
+    Still,
+}
+
+impl Writers {
+    fn threads(self) -> usize {
+        match self {
+            Self::Running { .. } => 1,
+            Self::Still => threads(),
+        }
     }
 }
 
@@ -112,20 +137,20 @@ fn room_of_copy(parent: &OwnedFd, name: &[u8], stat: &fs::Stat) -> io::Result<u6
     }
 }
 
-/// Writes the dirty pages of a tree's file system, and returns the time before which a ctime is proof from now on: a file that keeps
-/// such a ctime has not changed. Without this, a write to a dirty page of a mapping would leave the ctime as it is. None if the file
-/// system gives no such proof.
+/// Precedes a pass beside the writers. It writes the dirty pages of a tree's file system, and finds the time before which a ctime is
+/// proof from now on: a file that keeps such a ctime has not changed. Without this, a write to a dirty page of a mapping would leave
+/// the ctime as it is. Some file systems give no such proof.
 ///
 /// # Errors
 /// The file system cannot be written.
 #[expect(clippy::disallowed_methods, reason = "the kernel sets a ctime by this clock")]
-pub fn settle(root: &Path) -> io::Result<Option<SystemTime>> {
+pub fn settle(root: &Path) -> io::Result<Writers> {
     let (root, before) = (open_root(root)?, SystemTime::now());
     if !EXACT_FILE_SYSTEMS.contains(&i128::from(fs::fstatfs(&root)?.f_type)) {
-        return Ok(None);
+        return Ok(Writers::Running { settled: None });
     }
     fs::syncfs(&root)?;
-    Ok(before.checked_sub(WRITE_TIMEOUT))
+    Ok(Writers::Running { settled: before.checked_sub(WRITE_TIMEOUT) })
 }
 
 /// The top may be behind a link, which the administrator has made.

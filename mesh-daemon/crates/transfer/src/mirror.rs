@@ -3,14 +3,11 @@
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
-
-use rustix::fs::{self, Mode, OFlags};
 
 use super::receive::Receiver;
-use super::send::{Local, Pass};
+use super::send::{Local, Pass, Summary};
 use super::wire::{self, Record};
-use super::{EXACT_FILE_SYSTEMS, Error};
+use super::{Error, Writers, clones};
 
 const FILES: &str = "files";
 const MANIFEST: &str = "manifest";
@@ -34,7 +31,7 @@ impl Mirror {
             wire::write(&mut File::create(folder.join(MANIFEST))?, &Record::End)
         };
         create().map_err(|source| Error { action: "create", path: folder.into(), source })?;
-        Ok(Self { source: source.into(), folder: folder.into(), clones: try_clone(source, folder).is_ok() })
+        Ok(Self { source: source.into(), folder: folder.into(), clones: clones::are_possible(source, folder) })
     }
 
     /// The top of the copy.
@@ -53,31 +50,16 @@ impl Mirror {
     ///
     /// # Errors
     /// A file cannot be read or written, or `progress` fails.
-    pub fn update(
-        &self,
-        settled: Option<SystemTime>,
-        progress: &mut dyn FnMut(u64) -> io::Result<()>,
-    ) -> Result<(), Error> {
+    pub fn update(&self, writers: Writers, progress: &mut dyn FnMut(u64) -> io::Result<()>) -> Result<Summary, Error> {
         let failed = |source| Error { action: "keep a list of files in", path: self.folder.clone(), source };
         let [manifest, next] = [MANIFEST, NEXT_MANIFEST].map(|name| self.folder.join(name));
         let mut before = BufReader::new(File::open(&manifest).map_err(failed)?);
         let mut after = BufWriter::new(File::create(&next).map_err(failed)?);
         let local = Local { receiver: Receiver::new(&self.root()).map_err(failed)?, clones: self.clones };
-        let pass = Pass { before: &mut before, after: &mut after, out: &mut io::sink(), settled, progress };
-        pass.run(&self.source, Some(local))?;
+        let pass = Pass { before: &mut before, after: &mut after, out: &mut io::sink(), writers, progress };
+        let summary = pass.run(&self.source, Some(local), None)?;
         // ext4 writes a file out that is renamed over another, which would prolong the pass.
         let kept = after.flush().and_then(|()| std::fs::remove_file(&manifest));
-        kept.and_then(|()| std::fs::rename(next, manifest)).map_err(failed)
+        kept.and_then(|()| std::fs::rename(next, manifest)).map(|()| summary).map_err(failed)
     }
-}
-
-/// Clones a file without a name. Other file systems than the known ones may take an empty file, and then no other.
-fn try_clone(source: &Path, folder: &Path) -> io::Result<()> {
-    let [from, to] =
-        [source, folder].map(|it| fs::open(it, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR));
-    let (from, to) = (from?, to?);
-    if !EXACT_FILE_SYSTEMS.contains(&i128::from(fs::fstatfs(&from)?.f_type)) {
-        return Err(io::ErrorKind::Unsupported.into());
-    }
-    Ok(fs::ioctl_ficlone(to, from)?)
 }

@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use mesh_base::tree::{self, Walk};
-use rustix::fs::{self, Advice, AtFlags, FallocateFlags, FileType, IFlags, Mode, OFlags};
+use rustix::fs::{self, Advice, AtFlags, FallocateFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::attributes::Subject;
@@ -71,16 +71,9 @@ impl Receiver {
         self.walk.directory()
     }
 
-    /// Lets the open file, which is empty, share all blocks of another.
-    pub(crate) fn clone_file(&self, original: &File) -> io::Result<()> {
-        let (file, ..) = self.file.as_ref().ok_or_else(|| invalid("no file is open"))?;
-        // Btrfs shares blocks only between files that agree on this flag, which databases are often given.
-        let wanted = fs::ioctl_getflags(original)? & IFlags::NOCOW;
-        let flags = fs::ioctl_getflags(file)?;
-        if flags & IFlags::NOCOW != wanted {
-            fs::ioctl_setflags(file, flags ^ IFlags::NOCOW)?;
-        }
-        Ok(fs::ioctl_ficlone(file, original)?)
+    /// The file that it has opened last.
+    pub(crate) fn file(&self) -> io::Result<&File> {
+        self.file.as_ref().map(|(file, ..)| file).ok_or_else(|| invalid("no file is open"))
     }
 
     pub(crate) fn take(&mut self, step: Step, from: &mut dyn Read) -> io::Result<()> {

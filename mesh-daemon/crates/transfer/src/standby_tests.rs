@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::tests::{change, picture};
-use super::{Pass, Standby, describe};
+use super::{Pass, Standby, Writers, describe};
 
 const TREES: [&str; 2] = ["data", "wal-1"];
 
@@ -19,9 +19,15 @@ fn crash(random: &mut StdRng) -> impl FnMut(u64) -> io::Result<()> + use<> {
 
 fn pass(from: &Path, manifest: &mut Vec<u8>) -> Vec<u8> {
     let (before, mut out) = (std::mem::take(manifest), Vec::new());
-    Pass { before: &mut &before[..], after: manifest, out: &mut out, settled: None, progress: &mut |_| Ok(()) }
-        .send(from)
-        .unwrap();
+    Pass {
+        before: &mut &before[..],
+        after: manifest,
+        out: &mut out,
+        writers: Writers::Still,
+        progress: &mut |_| Ok(()),
+    }
+    .send(from)
+    .unwrap();
     out
 }
 

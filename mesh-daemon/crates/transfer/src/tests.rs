@@ -15,7 +15,8 @@ use super::*;
 /// Returns the bytes that were sent.
 fn pass(from: &Path, to: &Path, manifest: &mut Vec<u8>, settled: Option<SystemTime>) -> usize {
     let (before, mut out) = (std::mem::take(manifest), Vec::new());
-    Pass { before: &mut &before[..], after: manifest, out: &mut out, settled, progress: &mut |_| Ok(()) }
+    let writers = if settled.is_some() { Writers::Running { settled } } else { Writers::Still };
+    Pass { before: &mut &before[..], after: manifest, out: &mut out, writers, progress: &mut |_| Ok(()) }
         .send(from)
         .unwrap();
     receive(to, &mut &out[..]).unwrap();
@@ -233,7 +234,7 @@ fn a_mirror_is_exact_after_each_pass() {
         let mirror = Mirror::new(from.path(), folder.path()).unwrap();
         for round in 0..5 {
             (0..random.random_range(0..40)).for_each(|_| change(from.path(), outside.path(), &mut random));
-            mirror.update(None, &mut |_| Ok(())).unwrap();
+            mirror.update(Writers::Still, &mut |_| Ok(())).unwrap();
             assert_eq!(picture(&mirror.root()), picture(from.path()), "seed {seed}, round {round}");
         }
     }

@@ -71,9 +71,13 @@ pub(crate) enum Shape {
 pub(crate) type Signature = [i128; 4];
 
 pub(crate) fn write(to: &mut dyn Write, record: &impl Serialize) -> io::Result<()> {
-    let bytes = postcard::to_allocvec(record).map_err(io::Error::other)?;
+    write_encoded(to, &postcard::to_allocvec(record).map_err(io::Error::other)?)
+}
+
+/// Writes a record as [`read`] has left it in its buffer.
+pub(crate) fn write_encoded(to: &mut dyn Write, bytes: &[u8]) -> io::Result<()> {
     to.write_all(&u32::try_from(bytes.len()).map_err(io::Error::other)?.to_le_bytes())?;
-    to.write_all(&bytes)
+    to.write_all(bytes)
 }
 
 pub(crate) fn read<T: DeserializeOwned>(from: &mut dyn Read, buffer: &mut Vec<u8>) -> io::Result<T> {

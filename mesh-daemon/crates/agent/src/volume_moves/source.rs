@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use mesh_cluster::move_messages::{Offer, Signal};
 use mesh_model::id::TaskId;
 use mesh_runtime::volume_marks;
-use mesh_transfer::Pass;
+use mesh_transfer::{Pass, Writers};
 use tempfile::SpooledTempFile;
 
 use super::pipe::{self, out_of_turn};
@@ -81,10 +81,13 @@ impl Job {
             pipe::send(&outgoing, Signal::Progress(done).encode())
         };
         for root in roots {
-            let settled =
-                if is_last { None } else { mesh_transfer::settle(root).map_err(MoveError::file("sync", root))? };
+            let writers = if is_last {
+                Writers::Still
+            } else {
+                mesh_transfer::settle(root).map_err(MoveError::file("sync", root))?
+            };
             self.pipe.signal(&Signal::Volume(volume_marks::read(root).uses))?;
-            Pass { before: &mut before, after: &mut after, out: &mut self.pipe, settled, progress: &mut progress }
+            Pass { before: &mut before, after: &mut after, out: &mut self.pipe, writers, progress: &mut progress }
                 .send(root)?;
         }
         after.into_inner().map_err(|error| failed()(error.into_error()))

@@ -11,13 +11,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use mesh_base::report::chain;
-use mesh_transfer::{END_OF_ARCHIVE, Mirror, Standby};
+use mesh_transfer::{END_OF_ARCHIVE, Mirror, Standby, Summary, Writers};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
 use super::super::Inner;
 use super::super::gates::Closure;
-use super::instant::{HOPELESS_PASS, MAX_PASSES, Progress, Volumes, update};
+use super::instant::{Progress, Volumes};
 use crate::{ArchiveError, ExportRequest, Exported, RuntimeError};
 
 /// The time for the writers that the caller stops.
@@ -91,7 +91,9 @@ impl Export {
         self.left_out = written.into_iter().filter(|name| !volumes.names.contains(name)).collect();
 
         let scratch = self.inner.scratch()?;
-        let mirrors = volumes.mirrors(&scratch)?;
+        let mirror = |(number, root): (usize, &PathBuf)| Mirror::new(root, &scratch.path.join(number.to_string()));
+        let mirrors = volumes.roots.iter().enumerate().map(mirror).collect::<Result<Vec<_>, _>>();
+        let mirrors = mirrors.map_err(ArchiveError::Files)?;
         let bytes = if mirrors.iter().all(Mirror::clones) { 0 } else { volumes.measure()? };
         if !scratch.has_room(bytes)? {
             if !self.request.stops_writers {
@@ -102,13 +104,13 @@ impl Export {
         }
         let mut guard = scratch.guard();
         let mut progress = |bytes| self.client.check().and_then(|()| guard(bytes));
-        let last_pass = volumes.catch_up(MAX_PASSES, |settled| update(&mirrors, settled, &mut progress))?;
-        let last = |progress: Progress<'_>| update(&mirrors, &Vec::new(), progress);
+        let has_caught_up = volumes.catch_up(|writers| update(&mirrors, writers, &mut progress))?;
+        let last = |progress: Progress<'_>| update(&mirrors, &volumes.still(), progress).map(drop);
         if self.request.stops_writers {
             let _closure = self.await_stop(&volumes)?;
             last(&mut scratch.guard())?;
         } else {
-            let pause = if last_pass > HOPELESS_PASS { None } else { volumes.paused(&scratch, last)? };
+            let pause = if has_caught_up { volumes.paused(&scratch, last)? } else { None };
             let pause_ms = pause.ok_or(ArchiveError::TooLarge)?.as_millis();
             tracing::info!(volumes = ?volumes.names, pause_ms, "took an instant of volumes");
         }
@@ -151,6 +153,15 @@ impl Export {
         let ended = out.write_all(&END_OF_ARCHIVE).and_then(|()| out.flush());
         ended.map_err(RuntimeError::file("send", "the archive".as_ref()))
     }
+}
+
+/// One pass over some mirrors.
+fn update(mirrors: &[Mirror], writers: &[Writers], progress: Progress<'_>) -> Result<Summary, ArchiveError> {
+    let mut summary = Summary::default();
+    for (mirror, writers) in mirrors.iter().zip(writers) {
+        summary += mirror.update(*writers, progress)?;
+    }
+    Ok(summary)
 }
 
 impl Client {

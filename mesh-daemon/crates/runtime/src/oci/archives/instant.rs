@@ -1,34 +1,29 @@
 //! The two steps to an instant: passes beside the writers, and then one while those stand still.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
-use mesh_transfer::Mirror;
+use mesh_transfer::{Summary, Writers};
 use tokio::runtime::Handle;
 
 use super::super::Inner;
-use super::super::freezer::{MAX_PAUSE, Pause};
+use super::super::freezer::Pause;
 use super::super::gates::{Closure, Subject};
 use super::User;
+use super::pace::{self, Lap, Next};
 use super::scratch::Scratch;
 use crate::{ArchiveError, RuntimeError};
 
-/// The passes before the pause end once one is this short, or hardly shorter than the one before.
-const SHORT_PASS: Duration = Duration::from_millis(200);
-pub(super) const MAX_PASSES: usize = 5;
-/// After a pass of this length, no pause is tried.
-pub(super) const HOPELESS_PASS: Duration = MAX_PAUSE.saturating_mul(3);
 /// The time for a writer that is starting.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Is told of the bytes that a pass has gone through. Its error ends the pass.
 pub(super) type Progress<'a> = &'a mut dyn FnMut(u64) -> io::Result<()>;
-/// For each volume, what [`mesh_transfer::settle`] has returned.
-pub(super) type Settled = Vec<Option<SystemTime>>;
 
 /// The volumes of an instant. All methods may block.
 pub(super) struct Volumes {
@@ -37,6 +32,8 @@ pub(super) struct Volumes {
     pub(super) names: Vec<String>,
     /// Their data directories.
     pub(super) roots: Vec<PathBuf>,
+    /// When the last pass beside the writers began.
+    last_pass: Cell<Option<Instant>>,
 }
 
 impl Volumes {
@@ -44,7 +41,7 @@ impl Volumes {
         let find =
             |name: &String| inner.plain_volume(name)?.ok_or_else(|| RuntimeError::NoVolume { name: name.clone() });
         let roots = names.iter().map(find).collect::<Result<_, _>>()?;
-        Ok(Self { inner, tokio, names, roots })
+        Ok(Self { inner, tokio, names, roots, last_pass: Cell::default() })
     }
 
     /// Keeps containers from starting with them.
@@ -57,12 +54,6 @@ impl Volumes {
         let bytes =
             |root: &PathBuf| Ok(mesh_transfer::measure(root).map_err(RuntimeError::file("measure", root))?.bytes);
         self.roots.iter().map(bytes).sum()
-    }
-
-    /// Empty ones.
-    pub(super) fn mirrors(&self, scratch: &Scratch) -> Result<Vec<Mirror>, ArchiveError> {
-        let mirror = |(number, root): (usize, &PathBuf)| Mirror::new(root, &scratch.path.join(number.to_string()));
-        Ok(self.roots.iter().enumerate().map(mirror).collect::<Result<_, _>>()?)
     }
 
     pub(super) fn writers(&self) -> Result<Vec<User>, RuntimeError> {
@@ -88,22 +79,30 @@ impl Volumes {
         }
     }
 
-    /// Makes passes beside the writers, and returns the length of the last.
+    /// Makes passes beside the writers, each with what is known of those for each volume. Returns whether a pause is worth trying.
     pub(super) fn catch_up(
         &self,
-        max_passes: usize,
-        mut pass: impl FnMut(&Settled) -> Result<(), ArchiveError>,
-    ) -> Result<Duration, RuntimeError> {
-        let mut last = Duration::MAX;
-        for _ in 0..max_passes {
-            let (settled, begun) = (settle(&self.roots)?, Instant::now());
-            pass(&settled)?;
-            let before = std::mem::replace(&mut last, begun.elapsed());
-            if last < SHORT_PASS || last > before / 4 * 3 {
-                break;
+        mut pass: impl FnMut(&[Writers]) -> Result<Summary, ArchiveError>,
+    ) -> Result<bool, RuntimeError> {
+        let settle = |root: &PathBuf| mesh_transfer::settle(root).map_err(RuntimeError::file("sync", root));
+        let mut laps = Vec::new();
+        loop {
+            match pace::next(&laps, u32::try_from(mesh_transfer::threads()).unwrap_or(1)) {
+                Next::Pass => {}
+                end => return Ok(end == Next::Pause),
             }
+            let writers = self.roots.iter().map(settle).collect::<Result<Vec<_>, _>>()?;
+            let begun = Instant::now();
+            let covers = self.last_pass.replace(Some(begun)).map(|before| begun - before);
+            let lap = Lap { summary: pass(&writers)?, took: begun.elapsed(), covers };
+            tracing::debug!(volumes = ?self.names, ?lap, "made a pass beside the writers");
+            laps.push(lap);
         }
-        Ok(last)
+    }
+
+    /// The writers of each volume, for a last pass.
+    pub(super) fn still(&self) -> Vec<Writers> {
+        vec![Writers::Still; self.roots.len()]
     }
 
     /// Makes a pass while no container writes. Returns the length of the pause, or None if that was not enough for the pass.
@@ -131,14 +130,4 @@ impl Volumes {
             (Err(error), _) => Err(error.into()),
         }
     }
-}
-
-pub(super) fn settle(roots: &[PathBuf]) -> Result<Settled, RuntimeError> {
-    roots.iter().map(|root| mesh_transfer::settle(root).map_err(RuntimeError::file("sync", root))).collect()
-}
-
-/// One pass over some mirrors. A last pass needs nothing `settled`.
-pub(super) fn update(mirrors: &[Mirror], settled: &Settled, progress: Progress<'_>) -> Result<(), ArchiveError> {
-    let mut each = mirrors.iter().enumerate();
-    Ok(each.try_for_each(|(number, mirror)| mirror.update(settled.get(number).copied().flatten(), progress))?)
 }

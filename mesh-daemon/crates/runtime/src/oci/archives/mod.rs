@@ -3,6 +3,7 @@
 mod export;
 mod import;
 mod instant;
+mod pace;
 mod scratch;
 mod standby_source;
 mod standby_target;

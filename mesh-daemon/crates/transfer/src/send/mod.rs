@@ -1,23 +1,23 @@
 //! One pass of the sender: it walks the tree and the last manifest side by side, and writes the differences and the next manifest.
 
+mod content;
+
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::ffi::OsStringExt as _;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
 use mesh_base::tree::Walk;
 use rustix::fs::{self, AtFlags, FileType, OFlags, Stat};
 use rustix::io::Errno;
 
 use super::attributes::{Attributes, Subject};
-use super::layout::{Layout, PAGE, next_data};
 use super::receive::Receiver;
-use super::wire::{self, BLOCK, MAX_RUN, Name, Record, Shape, Signature, Step};
-use super::{Error, MAX_DEPTH, enter, joined, open_regular};
+use super::wire::{self, MAX_RUN, Name, Record, Shape, Signature, Step};
+use super::{Baselines, Error, MAX_DEPTH, Writers, enter, joined, open_regular};
 
 /// The streams of one pass.
 pub struct Pass<'a> {
@@ -27,10 +27,26 @@ pub struct Pass<'a> {
     pub after: &'a mut dyn Write,
     /// Leads to [`receive`](super::receive()).
     pub out: &'a mut dyn Write,
-    /// What [`settle`](super::settle) has returned before this pass.
-    pub settled: Option<SystemTime>,
+    /// Whether the tree may change meanwhile.
+    pub writers: Writers,
     /// Is told of each further number of bytes that the pass has gone through. An error ends the pass.
     pub progress: &'a mut dyn FnMut(u64) -> io::Result<()>,
+}
+
+/// What a pass has done.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Summary {
+    /// The bytes of files that it has sent or cloned.
+    pub changed_bytes: u64,
+    /// The time that [`Pass::out`] has taken.
+    pub waited: Duration,
+}
+
+impl std::ops::AddAssign for Summary {
+    fn add_assign(&mut self, other: Self) {
+        self.changed_bytes += other.changed_bytes;
+        self.waited += other.waited;
+    }
 }
 
 /// A receiver in this process, which takes the steps in place of [`Pass::out`].
@@ -43,6 +59,8 @@ pub(crate) struct Local {
 struct Sender<'a> {
     pass: Pass<'a>,
     local: Option<Local>,
+    baselines: Option<&'a mut Baselines>,
+    summary: Summary,
     /// The next record of the last manifest, once it is read.
     next: Option<Record>,
     path: Vec<Name>,
@@ -50,6 +68,7 @@ struct Sender<'a> {
     entered: usize,
     /// The first name of each file with several.
     linked: HashMap<(i128, i128), FirstName>,
+    /// The encoding of the record that was read last.
     record: Vec<u8>,
     run: Vec<u8>,
 }
@@ -65,24 +84,49 @@ pub fn describe(root: &Path, after: &mut dyn Write) -> Result<(), Error> {
         path: root.into(),
         source,
     })?;
-    Pass { before: &mut &nothing[..], after, out: &mut io::sink(), settled: None, progress: &mut |_| Ok(()) }.send(root)
+    let (before, writers) = (&mut &nothing[..], Writers::Still);
+    Pass { before, after, out: &mut io::sink(), writers, progress: &mut |_| Ok(()) }.send(root).map(drop)
 }
 
-impl Pass<'_> {
+impl<'a> Pass<'a> {
     /// Sends what differs. A file that goes or changes meanwhile is left to the next pass.
     ///
     /// # Errors
     /// The tree cannot be read, or a stream fails.
-    pub fn send(self, root: &Path) -> Result<(), Error> {
-        self.run(root, None)
+    pub fn send(self, root: &Path) -> Result<Summary, Error> {
+        self.run(root, None, None)
     }
 
-    pub(crate) fn run(self, root: &Path, local: Option<Local>) -> Result<(), Error> {
+    /// Sends what differs, and reads of a file with a baseline only the ranges that have been written.
+    ///
+    /// # Errors
+    /// The tree cannot be read or cloned, or a stream fails.
+    pub fn send_with(self, root: &Path, baselines: &'a mut Baselines) -> Result<Summary, Error> {
+        baselines.begin_pass();
+        self.run(root, None, Some(baselines))
+    }
+
+    pub(crate) fn run(
+        self,
+        root: &Path,
+        local: Option<Local>,
+        baselines: Option<&'a mut Baselines>,
+    ) -> Result<Summary, Error> {
         let action = if local.is_some() { "copy" } else { "read" };
-        let (path, linked, record, run) = (Vec::new(), HashMap::new(), Vec::new(), vec![0; MAX_RUN]);
-        let mut sender = Sender { pass: self, local, next: None, path, entered: 0, linked, record, run };
+        let mut sender = Sender {
+            pass: self,
+            local,
+            baselines,
+            summary: Summary::default(),
+            next: None,
+            path: Vec::new(),
+            entered: 0,
+            linked: HashMap::new(),
+            record: Vec::new(),
+            run: vec![0; MAX_RUN],
+        };
         let sent = Walk::open(root).and_then(|walk| sender.tree(walk.sorted()));
-        sent.map_err(|source| Error { action, path: joined(root, &sender.path), source })
+        sent.map(|()| sender.summary).map_err(|source| Error { action, path: joined(root, &sender.path), source })
     }
 }
 
@@ -169,13 +213,7 @@ impl Sender<'_> {
             (Content::Unchanged | Content::NewLink, Shape::Link(path)) if !is_kept => {
                 self.step(depth, Step::Link(name, path))
             }
-            (Content::Unchanged, Shape::File) => {
-                while let block @ Record::Block(..) = self.take()? {
-                    self.note(&block)?;
-                }
-                self.note(&Record::End)?;
-                (self.pass.progress)(u64::try_from(i128::from(stat.st_blocks) * 512).unwrap_or(0))
-            }
+            (Content::Unchanged, Shape::File) => self.unchanged_file(&stat),
             (Content::Unchanged | Content::NewLink, _) => Ok(()),
         }?;
         Ok(None)
@@ -216,94 +254,17 @@ impl Sender<'_> {
         Ok(Found { shape, stat, content })
     }
 
-    /// The manifest has no blocks of such a file.
-    fn cloned_file(&mut self, name: Name, file: &File, stat: &Stat, is_known: bool) -> io::Result<()> {
-        self.step(self.path.len() - 1, Step::Open { name, size: 0, is_new: !is_known })?;
-        self.local.iter().try_for_each(|local| local.receiver.clone_file(file))?;
-        if is_known {
-            self.take()?;
-        }
-        self.note(&Record::End)?;
-        self.emit(Step::Close(Attributes::of(Subject::Open(file.as_fd()), stat)?), &[])?;
-        (self.pass.progress)(stat.st_size.unsigned_abs())
-    }
-
-    /// Sends the blocks whose hash differs.
-    fn file(&mut self, name: Name, file: &File, stat: &Stat, is_known: bool) -> io::Result<()> {
-        let (size, depth) = (u64::try_from(stat.st_size).unwrap_or(0), self.path.len() - 1);
-        self.step(depth, Step::Open { name, size, is_new: !is_known })?;
-        let (layout, mut run, mut offset) = (Layout::of(stat), std::mem::take(&mut self.run), 0);
-        let mut data_end = if layout == Layout::Sparse { 0 } else { size };
-        while offset < size {
-            if offset >= data_end {
-                let Some(data) = next_data(file, offset)? else { break };
-                (offset, data_end) = (data.start / BLOCK * BLOCK, data.end.next_multiple_of(BLOCK).min(size));
-            }
-            let wanted = usize::try_from(data_end.saturating_sub(offset)).map_or(MAX_RUN, |len| len.min(MAX_RUN));
-            let len = read_up_to(file, &mut run[..wanted], offset)?;
-            self.blocks(offset, &run[..len], layout, is_known)?;
-            if len < wanted || len == 0 {
-                break;
-            }
-            offset += len as u64;
-        }
-        self.run = run;
-        if is_known {
-            self.known_block(size.div_ceil(BLOCK))?;
-            while self.take()? != Record::End {}
-        }
-        self.note(&Record::End)?;
-        self.emit(Step::Close(Attributes::of(Subject::Open(file.as_fd()), stat)?), &[])
-    }
-
-    /// Sends a run of blocks, without those that the receiver has, and without the holes inside the others.
-    fn blocks(&mut self, offset: u64, bytes: &[u8], layout: Layout, is_known: bool) -> io::Result<()> {
-        let is_hole = |page: &[u8]| layout == Layout::Sparse && page == &[0; PAGE][..page.len()];
-        let (mut changed, block) = (0..0, usize::try_from(BLOCK).unwrap_or(MAX_RUN));
-        for (number, data) in (offset / BLOCK..).zip(bytes.chunks(block)) {
-            let hash = blake3::hash(data).as_bytes().iter().take(16).fold(0, |all, byte| all << 8 | u128::from(*byte));
-            self.note(&Record::Block(number, hash))?;
-            let known = if is_known { self.known_block(number)? } else { None };
-            if known.is_some_and(|known| known != hash) && data.chunks(PAGE).any(is_hole) {
-                self.emit(Step::Punch(number), &[])?;
-            }
-            for page in data.chunks(PAGE) {
-                let end = changed.end + page.len();
-                if known == Some(hash) || is_hole(page) {
-                    self.write(offset, bytes, std::mem::replace(&mut changed, end..end))?;
-                }
-                changed.end = end;
-            }
-        }
-        self.write(offset, bytes, changed)?;
-        (self.pass.progress)(bytes.chunks(PAGE).filter(|page| !is_hole(page)).map(|page| page.len() as u64).sum())
-    }
-
-    fn write(&mut self, offset: u64, bytes: &[u8], part: std::ops::Range<usize>) -> io::Result<()> {
-        if part.is_empty() {
-            return Ok(());
-        }
-        self.emit(Step::Write { offset: offset + part.start as u64, len: part.len() }, &bytes[part])
-    }
-
     /// Gives the receiver a step, and the bytes that follow it.
     fn emit(&mut self, step: Step, mut bytes: &[u8]) -> io::Result<()> {
         match &mut self.local {
             Some(local) => local.receiver.take(step, &mut bytes),
-            None => wire::write(self.pass.out, &step).and_then(|()| self.pass.out.write_all(bytes)),
-        }
-    }
-
-    /// The last hash of a block. The manifest's blocks before it have become holes.
-    fn known_block(&mut self, wanted: u64) -> io::Result<Option<u128>> {
-        while matches!(self.peek()?, Record::Block(number, _) if *number <= wanted) {
-            match self.take()? {
-                Record::Block(number, hash) if number == wanted => return Ok(Some(hash)),
-                Record::Block(number, _) => self.emit(Step::Punch(number), &[])?,
-                Record::Entry(..) | Record::End => {}
+            None => {
+                let begun = Instant::now();
+                let sent = wire::write(self.pass.out, &step).and_then(|()| self.pass.out.write_all(bytes));
+                self.summary.waited += begun.elapsed();
+                sent
             }
         }
-        Ok(None)
     }
 
     /// Removes an entry of the manifest, whose record has been taken.
@@ -331,7 +292,8 @@ impl Sender<'_> {
 
     /// The signature of a file, if any later change alters that.
     fn proof(&self, stat: &Stat) -> Option<Signature> {
-        let settled = self.pass.settled?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
+        let Writers::Running { settled: Some(settled) } = self.pass.writers else { return None };
+        let settled = settled.duration_since(SystemTime::UNIX_EPOCH).ok()?;
         Some(signature(stat)).filter(|[.., ctime]| i128::try_from(settled.as_nanos()).is_ok_and(|at| *ctime < at))
     }
 
@@ -400,15 +362,4 @@ fn signature(stat: &Stat) -> Signature {
 fn has_changed(error: &io::Error) -> bool {
     let kinds = [Errno::NOTDIR, Errno::LOOP, Errno::INVAL];
     error.kind() == io::ErrorKind::NotFound || Errno::from_io_error(error).is_some_and(|it| kinds.contains(&it))
-}
-
-fn read_up_to(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-    let mut len = 0;
-    while len < buffer.len() {
-        match file.read_at(&mut buffer[len..], offset + len as u64)? {
-            0 => break,
-            more => len += more,
-        }
-    }
-    Ok(len)
 }
