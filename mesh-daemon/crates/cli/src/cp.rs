@@ -161,7 +161,7 @@ fn unpack(mut archive: impl Read, target: &Path) -> Result<()> {
     };
     ensure!(beside.is_dir(), "the directory {} does not exist", beside.display());
     let staged = tempfile::Builder::new().prefix(".meshctl-").tempdir_in(beside)?;
-    tar::Archive::new(&mut archive).unpack(staged.path())?;
+    extract(&mut archive, staged.path())?;
     // An error of the node may follow the last whole entry.
     io::copy(&mut archive, &mut io::sink())?;
     let top = fs::read_dir(staged.path())?.next().context("the archive is empty")??;
@@ -181,6 +181,28 @@ fn unpack(mut archive: impl Read, target: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Directories come last, the deepest first, because their modes may forbid writing.
+fn extract(archive: impl Read, into: &Path) -> Result<()> {
+    let (mut archive, mut directories) = (tar::Archive::new(archive), Vec::new());
+    for entry in archive.entries()? {
+        let mut entry = entry?;
+        let (kind, name) = (entry.header().entry_type(), entry.path()?.into_owned());
+        // A container must not put a device on this machine.
+        ensure!(!kind.is_block_special() && !kind.is_character_special(), "{name:?} is a device");
+        if kind.is_dir() {
+            directories.push(entry);
+        } else if entry.unpack_in(into)? && kind.is_fifo() {
+            // The tar crate has made an empty file of it.
+            let path = into.join(name.strip_prefix("/").unwrap_or(&name));
+            let permissions = fs::symlink_metadata(&path)?.permissions();
+            fs::remove_file(&path)?;
+            nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRUSR)?;
+            fs::set_permissions(&path, permissions)?;
+        }
+    }
+    Ok(directories.iter_mut().rev().try_for_each(|directory| directory.unpack_in(into).map(drop))?)
+}
+
 #[test]
 fn a_copy_joins_what_is_there_and_follows_no_link_out() {
     let (from, to, outside) = [(); 3].map(|()| tempfile::tempdir().unwrap()).into();
@@ -191,6 +213,7 @@ fn a_copy_joins_what_is_there_and_follows_no_link_out() {
         fs::create_dir_all(root.path().join("sub")).unwrap();
         fs::write(root.path().join(file), text).unwrap();
     }
+    nix::unistd::mkfifo(&from.path().join("pipe"), nix::sys::stat::Mode::S_IRUSR).unwrap();
     let copy = || {
         let mut archive = Vec::new();
         pack(from.path(), Path::new("top"), &mut archive).unwrap();
@@ -201,6 +224,7 @@ fn a_copy_joins_what_is_there_and_follows_no_link_out() {
         ["sub/new", "sub/old", "both"].map(|file| fs::read_to_string(to.path().join(file)).unwrap()),
         ["new", "old", "later"]
     );
+    assert!(std::os::unix::fs::FileTypeExt::is_fifo(&fs::metadata(to.path().join("pipe")).unwrap().file_type()));
     mesh_base::tree::remove(&to.path().join("sub")).unwrap();
     std::os::unix::fs::symlink(outside.path(), to.path().join("sub")).unwrap();
     assert!(copy().is_err() && fs::read_dir(outside.path()).unwrap().next().is_none());

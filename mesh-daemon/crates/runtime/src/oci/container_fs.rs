@@ -16,7 +16,8 @@ use std::path::{Component, Path, PathBuf};
 use mesh_base::report::chain;
 use mesh_base::tree::{Visit, Walk};
 use nix::sched::{CloneFlags, setns};
-use rustix::fs::{CWD, Mode, OFlags, fstat, openat, readlinkat, stat};
+use nix::sys::statfs::{CGROUP_SUPER_MAGIC, CGROUP2_SUPER_MAGIC, PROC_SUPER_MAGIC, SYSFS_MAGIC, fstatfs};
+use rustix::fs::{CWD, Mode, OFlags, fstat, makedev, mknodat, openat, readlinkat, stat};
 use serde::{Deserialize, Serialize};
 use tar::{Builder, EntryType, Header};
 
@@ -94,6 +95,10 @@ fn read(path: &Path, descriptors: &File, out: &mut impl Write) -> io::Result<()>
         Ok(found) => found,
         Err(error) => return send_reply(out, &error.into()),
     };
+    if !found.is_symlink() && is_generated(&path)? {
+        let why = format!("the kernel generates {}, so it has no size: read it with exec and cat", path.display());
+        return send_reply(out, &Reply::Refused(why));
+    }
     // `DIR/.` means the directory's content.
     let is_content = path.as_os_str().as_bytes().ends_with(b"/.");
     let name = match path.components().next_back() {
@@ -106,6 +111,11 @@ fn read(path: &Path, descriptors: &File, out: &mut impl Write) -> io::Result<()>
     let mut archive = ManuallyDrop::new(Builder::new(out));
     pack(&path, &name, descriptors, &mut *archive)?;
     archive.get_mut().flush()
+}
+
+fn is_generated(path: &Path) -> io::Result<bool> {
+    let kind = fstatfs(open_handle(CWD, path)?)?.filesystem_type();
+    Ok([PROC_SUPER_MAGIC, SYSFS_MAGIC, CGROUP_SUPER_MAGIC, CGROUP2_SUPER_MAGIC].contains(&kind))
 }
 
 fn describe(path: &Path, name: &[u8], found: &Metadata) -> PathStat {
@@ -252,10 +262,28 @@ fn write(path: &Path, owner: FileOwner, user: (u32, u32), from: impl Read) -> io
                     entry.unpack(&partial).and_then(|_| give(&partial)).and_then(|()| fs::rename(&partial, &target));
                 put.inspect_err(|_| drop(fs::remove_file(&partial)))?;
             }
-            None => entry.unpack_in(&path).and_then(|_| give(&target))?,
+            None => {
+                entry.unpack_in(&path)?;
+                make_special(entry.header(), &target).and_then(|()| give(&target))?;
+            }
         }
     }
     Ok(Reply::Found(describe(&path, b".", &found)))
+}
+
+/// Replaces the empty file that the tar crate makes of a FIFO or a device.
+fn make_special(header: &Header, path: &Path) -> io::Result<()> {
+    let device = || io::Result::Ok(makedev(header.device_major()?.unwrap_or(0), header.device_minor()?.unwrap_or(0)));
+    let (kind, device) = match header.entry_type() {
+        EntryType::Fifo => (rustix::fs::FileType::Fifo, 0),
+        EntryType::Char => (rustix::fs::FileType::CharacterDevice, device()?),
+        EntryType::Block => (rustix::fs::FileType::BlockDevice, device()?),
+        _ => return Ok(()),
+    };
+    let file = fs::symlink_metadata(path)?;
+    fs::remove_file(path)?;
+    mknodat(CWD, path, kind, Mode::empty(), device)?;
+    lchown(path, Some(file.uid()), Some(file.gid())).and_then(|()| fs::set_permissions(path, file.permissions()))
 }
 
 /// Sets the owner of a new entry. `kept` is the file whose owner and mode it takes.
@@ -320,6 +348,21 @@ mod tests {
             assert_eq!(fs::read_to_string(destination.join(top).join(&long)).unwrap(), "long");
             assert_eq!(fs::read_link(destination.join(top).join("link")).unwrap(), Path::new(&format!("/{long}")));
         }
+    }
+
+    #[test]
+    fn a_file_of_the_kernel_is_refused_and_a_fifo_stays_one() {
+        let mut out = Vec::new();
+        read(Path::new("/proc/meminfo"), &descriptors(), &mut out).unwrap();
+        assert!(matches!(serde_json::from_slice(&out).unwrap(), Reply::Refused(_)));
+
+        let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        nix::unistd::mkfifo(&from.path().join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+        let mut archive = Builder::new(Vec::new());
+        pack(from.path(), b".", &descriptors(), &mut archive).unwrap();
+        write(to.path(), FileOwner::Archive, (0, 0), &archive.get_ref()[..]).unwrap();
+        let [original, copy] = [from, to].map(|top| fs::metadata(top.path().join("pipe")).unwrap().mode());
+        assert_eq!(copy, original);
     }
 
     #[test]
