@@ -1,6 +1,8 @@
 //! Standby copies of a service with two volumes. The first node manages, and the service begins on the second.
 
 use std::collections::BTreeSet;
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -8,6 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use harness::Testbed;
 use harness::disk::FileSystem;
 use harness::nodes::{NodeOptions, Nodes};
+use nix::sys::signal::Signal;
 
 use super::volume_archives::{freezer, run, shell};
 use super::{CONVERGE_TIMEOUT, IMAGE, notifications, plan, swarm_on, turn};
@@ -174,7 +177,7 @@ fn a_service_outlives_each_host_in_turn_and_its_standby_follows_drains_and_moves
     run(&nodes, "meshctl volume move one --to node1");
     until_copy_on(&nodes, &["node2"]);
     until_instant(&nodes, number_on(&nodes, 0));
-    run(&nodes, "meshctl service update --label-rm mesh.volumes.standby db");
+    run(&nodes, "meshctl service update -d --label-rm mesh.volumes.standby db");
     until_copy_on(&nodes, &[]);
 }
 
@@ -200,12 +203,18 @@ fn a_standby_on_a_full_disk_stays_whole_and_is_reported() {
     until_instant(&nodes, last + 1);
     receiver.expect(&nodes, &["db.1 is no longer late", "node3 has room again"]);
 
-    // Files that vanish leave the standby as it is.
-    run(&nodes, "meshctl service scale db=0");
-    let last = until_instant(&nodes, number_on(&nodes, 1));
-    run(&nodes, &format!("rm {0}/one/_data/* {0}/two/_data/*", volumes(&nodes, 1).display()));
+    // A task whose files vanish does not begin afresh, which would replace the standby.
+    let last = until_instant(&nodes, last + 1);
+    let processes = freezer(&nodes).unwrap().0.with_file_name("cgroup.procs").display().to_string();
+    let stop = format!("for try in 1 2 3; do kill -STOP $(cat {processes}) || true; done");
+    run(&nodes, &format!("{stop}; rm {0}/one/_data/* {0}/two/_data/*", volumes(&nodes, 1).display()));
     until_said(&nodes, "meshctl service ps db", "have no files");
-    assert_eq!(until_instant(&nodes, last), last);
+    run(&nodes, &format!("kill -KILL $(cat {processes}) || true"));
+    until_said(&nodes, "meshctl service ps --no-trunc db", "is empty");
+    assert!(instant(&nodes).unwrap() >= last);
+    run(&nodes, "meshctl volume choose db --node node3");
+    assert_eq!(nodes.until_running(0, "db", 1).unwrap()[0].1, "node3");
+    assert!(number_on(&nodes, 2) >= last);
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -233,6 +242,39 @@ fn until_phase(nodes: &Nodes, phase: Phase) {
     }
 }
 
+#[test]
+fn a_missed_pause_gives_large_files_baselines_and_the_standby_goes_on() {
+    let _turn = turn();
+    let nodes = start(FileSystem::Btrfs, 160_000);
+    let still = volumes(&nodes, 1).join("one/_data/still");
+    let write = |offset| File::options().write(true).open(&still).unwrap().write_all_at(b"written", offset).unwrap();
+    let has_baselines = || {
+        let mut folders = std::fs::read_dir(volumes(&nodes, 1).join(".scratch")).unwrap().flatten();
+        folders.any(|folder| folder.path().join("baselines-0").exists())
+    };
+    for attempt in 0.. {
+        assert!(attempt < 5, "the daemon has never been stopped within a pause");
+        until_phase(&nodes, Phase::Paused);
+        nodes.nodes[1].signal(Signal::SIGSTOP).unwrap();
+        std::thread::sleep(Duration::from_secs(1));
+        write(attempt << 20);
+        nodes.nodes[1].signal(Signal::SIGCONT).unwrap();
+        until_instant(&nodes, 1);
+        if has_baselines() {
+            break;
+        }
+    }
+    for offset in [10 << 20, 20 << 20] {
+        write(offset);
+        until_instant(&nodes, number_on(&nodes, 1) + 1);
+        let name = copies(&nodes).unwrap().remove(0).1;
+        run(
+            &nodes,
+            &format!("cmp {} {}", still.display(), volumes(&nodes, 2).join(name).join("_data/one/still").display()),
+        );
+    }
+}
+
 /// Each cut is a node and a phase.
 fn survives(cuts: &[(usize, Phase)]) {
     let _turn = turn();
@@ -241,8 +283,7 @@ fn survives(cuts: &[(usize, Phase)]) {
         let before = until_instant(&nodes, number_on(&nodes, 1));
         until_phase(&nodes, phase);
         // The rest of a power cut takes longer than a phase.
-        let daemon = nix::unistd::Pid::from_raw(nodes.nodes[at].pid().unwrap().cast_signed());
-        nix::sys::signal::kill(daemon, nix::sys::signal::Signal::SIGSTOP).unwrap();
+        nodes.nodes[at].signal(Signal::SIGSTOP).unwrap();
         nodes.nodes[at].power_off_with_disk(&nodes.bed).unwrap();
         // No later round may hide what this one has left.
         if at != 1 {

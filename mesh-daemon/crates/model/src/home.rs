@@ -5,6 +5,7 @@ use super::constraint::Constraint;
 use super::container::{Mount, MountKind, VolumeOptions};
 use super::meta::Labels;
 use super::service::ServiceSpec;
+use super::standby::STANDBY_LABEL;
 use super::task::Task;
 use super::volume::Contents;
 
@@ -82,7 +83,16 @@ impl ServiceSpec {
     }
 }
 
+/// Those of a service's labels that decide on the data of its tasks. They reach a running task, since a change of labels replaces none.
+pub const DATA_LABELS: [&str; 2] = [VOLUMES_LABEL, STANDBY_LABEL];
+
 impl Task {
+    /// Whether files that go while it runs are a loss. A database that began afresh would soon have replaced its standby copy.
+    #[must_use]
+    pub fn guards_files(&self) -> bool {
+        self.is_exclusive() || self.service_labels.contains_key(STANDBY_LABEL)
+    }
+
     /// Whether its service has said that it keeps data. Two slots of such services never write to one place on a node at the same time.
     #[must_use]
     pub fn is_exclusive(&self) -> bool {

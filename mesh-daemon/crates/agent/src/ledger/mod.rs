@@ -60,6 +60,8 @@ pub(super) struct DataMounts {
     pub(super) confirmed: Option<Version>,
     /// Whether its service has `mesh.volumes=wait`.
     pub(super) is_exclusive: bool,
+    /// Whether files that go while it runs are [a loss](mesh_model::task::Task::guards_files).
+    pub(super) guards_files: bool,
 }
 
 /// A file of the ledger.
@@ -111,7 +113,7 @@ impl Ledger {
     pub(super) async fn losses(&self, of: &DataMounts) -> Vec<Loss> {
         let mut losses = Vec::new();
         for (mount, file) in self.files(of).await {
-            let is_used = self.users().contains_key(&file) || !of.is_exclusive && self.is_emptied_by_task(mount).await;
+            let is_used = self.users().contains_key(&file) || !of.guards_files && self.is_emptied_by_task(mount).await;
             let Some(entry) = Entry::read(&file, of).await else { continue };
             // A running task may have emptied it. It keeps a disk that the host has unmounted, which its successor would lack.
             let lack = self.lack(mount, &entry).await.filter(|it| !is_used || !matches!(it, Lack::Files));

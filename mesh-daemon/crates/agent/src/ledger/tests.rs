@@ -40,20 +40,21 @@ impl Fixture {
             mounts: mounts.into(),
             confirmed: None,
             is_exclusive: true,
+            guards_files: true,
         };
         Self { folder, ledger, mounts }
     }
 
     fn without_label() -> Self {
         let mut fixture = Self::new();
-        fixture.mounts.is_exclusive = false;
+        (fixture.mounts.is_exclusive, fixture.mounts.guards_files) = (false, false);
         fixture
     }
 
     /// The same mounts for another service without a label.
     fn other_service(&self) -> DataMounts {
         let (service, service_name, mounts) = (ServiceId::from_u128(2), "other".to_owned(), self.mounts.mounts.clone());
-        DataMounts { service, service_name, mounts, confirmed: None, is_exclusive: false }
+        DataMounts { service, service_name, mounts, confirmed: None, is_exclusive: false, guards_files: false }
     }
 
     /// `-NAME` empties a directory, `!NAME` removes it, and `=NAME` puts an empty one in its place.

@@ -213,7 +213,7 @@ impl Watched<'_> {
             return;
         }
         self.empty_since = since.or_else(|| Some(Instant::now()));
-        if of.is_exclusive {
+        if of.guards_files {
             return;
         }
         self.forget(ledger).await;

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use mesh_base::report::chain;
 use mesh_model::container::ContainerSpec;
 use mesh_model::expansion::expand_spec;
-use mesh_model::home::VOLUMES_LABEL;
+use mesh_model::home::{DATA_LABELS, VOLUMES_LABEL};
 use mesh_model::reason::{Advice, Reason};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
@@ -176,7 +176,14 @@ pub(super) fn data_mounts(shared: &TaskContext, task: &Task) -> Option<DataMount
         expand_spec(&mut spec, &TemplateContext::new(task, &node)).ok()?;
     }
     let (service_name, confirmed) = (task.service_name.clone(), task.clearance.confirmed);
-    Some(DataMounts { service, service_name, mounts: spec.mounts, confirmed, is_exclusive: task.is_exclusive() })
+    Some(DataMounts {
+        service,
+        service_name,
+        mounts: spec.mounts,
+        confirmed,
+        is_exclusive: task.is_exclusive(),
+        guards_files: task.guards_files(),
+    })
 }
 
 /// Whether a task waits for files that its node has lost. Others often take away what a job has written, so one waits only by its label.
@@ -185,11 +192,11 @@ fn waits_for_loss(task: &Task) -> bool {
     keeps_data && !task.clearance.may_start_empty
 }
 
-/// The task once it has another `mesh.volumes`, which decides on its data mounts.
+/// The task once it has other [`DATA_LABELS`], which decide on its data mounts.
 async fn until_relabelled(commands: &mut watch::Receiver<TaskCommand>, task: &Task) -> Option<Task> {
     loop {
         if let TaskCommand::SetDesired(now) = &*commands.borrow_and_update()
-            && now.task.service_labels.get(VOLUMES_LABEL) != task.service_labels.get(VOLUMES_LABEL)
+            && DATA_LABELS.iter().any(|name| now.task.service_labels.get(*name) != task.service_labels.get(*name))
         {
             return Some(Task::clone(&now.task));
         }

@@ -3,8 +3,9 @@
 use jiff::Timestamp;
 use mesh_model::cluster::Cluster;
 use mesh_model::history::Monitored;
-use mesh_model::home::VOLUMES_LABEL;
+use mesh_model::home::DATA_LABELS;
 use mesh_model::id::{NetworkId, ServiceId, TaskId};
+use mesh_model::meta::Labels;
 use mesh_model::meta::Version;
 use mesh_model::network::Network;
 use mesh_model::reason::Reason;
@@ -46,7 +47,7 @@ impl Action {
             Self::Monitor { task, seen } => monitor(tx, *task, *seen),
             Self::Confirm(task) => on_task(tx, *task, |task| (task.restored_at, task.is_unverified) = (None, false)),
             Self::LeaveBehind { task, is_left } => on_task(tx, *task, |task| task.is_left_behind = *is_left),
-            Self::Relabel { task, policy } => on_task(tx, *task, |task| relabel(task, policy.as_ref())),
+            Self::Relabel { task, labels } => on_task(tx, *task, |task| relabel(task, labels)),
             Self::Constrain { task, constraints } => {
                 on_task(tx, *task, |task| task.spec.placement.constraints.clone_from(constraints))
             }
@@ -185,12 +186,12 @@ fn reinstate(tx: &mut Tx, task: TaskId, successors: &[(TaskId, Version)]) -> Res
     tx.modify::<Task>(task, |task| (task.desired_state, task.may_return) = (TaskState::Running, false))
 }
 
-/// A task is marked in the transaction that counts it, so it counts once.
-fn relabel(task: &mut Task, policy: Option<&String>) {
-    task.service_labels.remove(VOLUMES_LABEL);
-    task.service_labels.extend(policy.map(|policy| (VOLUMES_LABEL.to_owned(), policy.clone())));
+fn relabel(task: &mut Task, labels: &Labels) {
+    task.service_labels.retain(|name, _| !DATA_LABELS.contains(&name.as_str()));
+    task.service_labels.extend(labels.clone());
 }
 
+/// A task is marked in the transaction that counts it, so it counts once.
 fn monitor(tx: &mut Tx, id: TaskId, seen: Monitored) -> Result<(), Error> {
     let Some(task) = tx.tasks().get(id).filter(|task| task.monitored != Some(seen)).cloned() else { return Ok(()) };
     tx.modify::<Task>(id, |task| task.monitored = Some(seen))?;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use mesh_model::history::{Monitored, Move, Rollout};
 use mesh_model::id::{NetworkId, NodeId, ServiceId, TaskId, VolumeMoveId};
+use mesh_model::meta::Labels;
 use mesh_model::meta::Version;
 use mesh_model::network::Network;
 use mesh_model::reason::Reason;
@@ -99,12 +100,12 @@ pub enum Action {
         /// The new value.
         is_left: bool,
     },
-    /// Gives a task its service's value of [`mesh_model::home::VOLUMES_LABEL`].
+    /// Gives a task its service's [`mesh_model::home::DATA_LABELS`].
     Relabel {
         /// The task.
         task: TaskId,
-        /// The value; None removes the label.
-        policy: Option<String>,
+        /// Those that the service has.
+        labels: Labels,
     },
     /// Gives a task its service's constraints.
     Constrain {

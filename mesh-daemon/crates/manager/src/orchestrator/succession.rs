@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use mesh_model::container::ContainerSpec;
-use mesh_model::home::{Policy, VOLUMES_LABEL};
+use mesh_model::home::{DATA_LABELS, Policy};
 use mesh_model::id::TaskId;
+use mesh_model::meta::Labels;
 use mesh_model::node::NodeState;
 use mesh_model::places::Places;
 use mesh_model::service::{Service, discovery_time};
+use mesh_model::standby::STANDBY_LABEL;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::Tables;
@@ -158,17 +160,18 @@ pub(super) struct Inherited {
     left: Vec<(Arc<Task>, Places)>,
 }
 
-/// Tells the nodes which of their live tasks are at a place that the service has left, and which [`Policy`] they have:
-/// a change of labels replaces no task.
+/// Tells the nodes which of their live tasks are at a place that the service has left, and which [`DATA_LABELS`] they have.
 pub(super) fn plan<'a>(view: &Tables, service: &Service, slots: impl Iterator<Item = &'a Slot>, plan: &mut Plan) {
     for task in slots.flat_map(Slot::live) {
         let is_left = task.spec_version != service.spec_version && !left_behind(view, task).0.is_empty();
         if is_left != task.is_left_behind {
             plan.actions.push(Action::LeaveBehind { task: task.id, is_left });
         }
-        if Policy::of(&task.service_labels) != Policy::of(&service.spec.annotations.labels) {
-            let policy = service.spec.annotations.labels.get(VOLUMES_LABEL).cloned();
-            plan.actions.push(Action::Relabel { task: task.id, policy });
+        let labels = &service.spec.annotations.labels;
+        let meaning = |labels: &Labels| (Policy::of(labels), labels.contains_key(STANDBY_LABEL));
+        if meaning(&task.service_labels) != meaning(labels) {
+            let of_data = DATA_LABELS.iter().filter_map(|name| Some(((*name).to_owned(), labels.get(*name)?.clone())));
+            plan.actions.push(Action::Relabel { task: task.id, labels: of_data.collect() });
         }
     }
 }

@@ -5,6 +5,7 @@ use mesh_model::home::VOLUMES_LABEL;
 use mesh_model::node::Availability;
 use mesh_model::problem::{DISK_FULL, Problem};
 use mesh_model::service::{FailureAction, REBALANCE_LABEL, UpdateConfig};
+use mesh_model::standby::STANDBY_LABEL;
 
 use super::*;
 
@@ -378,6 +379,10 @@ fn the_label_reaches_a_running_task() {
         world.change(policy(value));
         assert_eq!((world.running()[0].id, world.running()[0].is_exclusive()), (task, is_exclusive));
     }
+    world.change(|spec| spec.annotations.labels = [(STANDBY_LABEL.to_owned(), "1m".to_owned())].into());
+    assert!(world.running()[0].id == task && world.running()[0].guards_files() && !world.running()[0].is_exclusive());
+    world.change(|spec| spec.annotations.labels.clear());
+    assert!(!world.running()[0].guards_files());
 }
 
 #[test]
