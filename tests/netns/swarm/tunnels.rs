@@ -26,6 +26,7 @@ fn nodes_avoid_a_closed_tunnel_and_name_its_ends() {
     events
         .wait_line("name=node1, tunnel.new=no VXLAN passes between it and node2", std::time::Duration::from_secs(60))
         .unwrap();
+    super::access::until_line(&nodes, "doctor", &["node1", "no VXLAN passes between it and node2"]);
     nodes.until("the address has left", |nodes| Ok(matches!(nodes.having(FLOATING)?[..], [0 | 2]))).unwrap();
     for (entries, tasks) in [(&[0, 2][..], &["node1", "node3"][..]), (&[1], &["node2"])] {
         let tasks = tasks.iter().map(|name| (*name).to_owned()).collect();

@@ -80,7 +80,7 @@ pub(super) async fn check_local(pins: Pins, oci_runtime: Option<PathBuf>, folder
     })
 }
 
-/// Reports failed daemon components, a refused session, and omissions from the data path.
+/// Reports failed daemon components, a refused session, omissions from the data path, and tunnels that carry nothing.
 pub(super) fn parts(supervisor: &Supervisor, snapshot: &agent::AgentSnapshot) -> Vec<Finding> {
     let broken = supervisor.broken().into_iter().map(|(part, cause)| {
         let fix = "the component restarts automatically; if this persists, see the daemon's log";
@@ -108,7 +108,10 @@ pub(super) fn parts(supervisor: &Supervisor, snapshot: &agent::AgentSnapshot) ->
     let ended = snapshot.ended_unmanaged().into_iter();
     let ended =
         ended.map(|task| Finding::warning("task", format!("{task} has ended, and no manager can replace it"), fix));
-    broken.chain(ended).chain(refusal).chain(failure).chain(left_out).chain(encryption).chain(clear_text).collect()
+    let fix = "let the VXLAN port pass between them; if their routes are asymmetric, see \"Tunnels\" in hosts.md";
+    let tunnels = snapshot.tunnel_problem().map(|found| Finding::broken("tunnels", found, fix));
+    let of_network = failure.into_iter().chain(left_out).chain(tunnels).chain(encryption).chain(clear_text);
+    broken.chain(ended).chain(refusal).chain(of_network).collect()
 }
 
 /// Reports that this node cannot encrypt: a fault only if it has to.
