@@ -112,8 +112,11 @@ volumes: {{data: {{}}}}"
     meshctl(&nodes, "service update -q --no-resolve-image --constraint-rm node.hostname==node2 local");
     meshctl(&nodes, "swarm update --task-history-limit 1");
     std::fs::remove_dir(folder).unwrap();
+    let drain =
+        nodes.nodes[0].meshctl_command(&["node", "drain", "--timeout", "8", "node2"]).unwrap().attempt().unwrap();
     assert!(
-        meshctl(&nodes, "node drain --timeout 8 node2").ends_with("service local does not run on another node yet\n")
+        !drain.status.success() && drain.stdout.ends_with("service local does not run on another node yet\n"),
+        "{drain}"
     );
     meshctl(&nodes, "service rm local");
     meshctl(&nodes, "node update --availability active node2");

@@ -35,8 +35,8 @@ pub(super) fn moving(client: &Client, node: &str) -> Vec<String> {
     resolve(client, node).and_then(|id| ask(client, &id)).map(|verdict| verdict.moving).unwrap_or_default()
 }
 
-/// Prints the verdict on a node that is drained. Its services get until `deadline` to start elsewhere. The swarm forgets where one of those
-/// that were to move has run, once enough of its tasks have failed.
+/// Prints the verdict on a node that is drained. Its services get until `deadline` to start elsewhere, or it fails. The swarm forgets where one of
+/// those that were to move has run, once enough of its tasks have failed.
 pub(super) fn tell(client: &Client, node: &str, were_to_move: &[String], deadline: Instant) -> Result<()> {
     loop {
         // The drain has succeeded all the same, as on a worker.
@@ -60,11 +60,11 @@ pub(super) fn tell(client: &Client, node: &str, were_to_move: &[String], deadlin
         }
         if moving.is_empty() || Instant::now() >= deadline {
             stops.extend(moving.iter().map(|name| format!("service {name} does not run on another node yet")));
-            return if stops.is_empty() {
-                lines(["The host can be switched off now.".to_owned()])
-            } else {
-                print_stops(&stops)
-            };
+            if stops.is_empty() {
+                return lines(["The host can be switched off now.".to_owned()]);
+            }
+            print_stops(&stops)?;
+            return if moving.is_empty() { Ok(()) } else { Err(ProgramExit(1).into()) };
         }
         std::thread::sleep(POLL_INTERVAL);
     }

@@ -153,7 +153,7 @@ impl Options {
         if !line.is_empty() {
             each(1, &line)?;
         }
-        ensure!(self.grep.is_none() || notices.is_empty(), "the search is incomplete");
+        ensure!(notices.is_empty(), "the log is incomplete");
         Ok(())
     }
 
