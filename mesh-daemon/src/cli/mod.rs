@@ -17,7 +17,7 @@ pub use mesh_cli::{ProgramExit, exit, man_pages};
 enum Command {
     /// Check this node or the whole swarm for problems and suggest fixes.
     Doctor(Doctor),
-    /// Collect this node's state, versions and logs for a bug report, without secrets.
+    /// Collect this node's state, versions and logs for a bug report, without the contents of secrets.
     Sysdump(sysdump::Args),
     /// Inspect BPF maps.
     Maps(maps::Args),

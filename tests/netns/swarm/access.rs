@@ -81,7 +81,7 @@ fn a_label_closes_every_way_to_a_service_and_flows_show_who_knocks() {
     until_reaches(&nodes, &web, &to, true);
     until_line(&nodes, "flows --service db", &["shop_web", "db", "7000/udp"]);
     docker(&nodes, &format!("service create -d -q --name job --mode replicated-job --entrypoint sh {IMAGE} -c :"));
-    until_line(&nodes, "flows --suggest", &["# meshctl", "runs the job again"]);
+    until_line(&nodes, "flows --suggest", &["mode=audit --label-add mesh.allow-from= job"]);
     until_line(&nodes, "flows --suggest", &["mode=audit --label-add mesh.allow-from=shop_web db"]);
 
     let pools = [&near, &web].map(|from| from.enter(|| TcpStream::connect((to[0], TARGET))).unwrap().unwrap());

@@ -241,8 +241,6 @@ enum Present {
     Open,
     /// One is, and may allow sources that have not connected yet.
     Closed,
-    /// Any update runs it again.
-    Job,
 }
 
 fn enforcement(client: &Client) -> Result<BTreeMap<String, Present>> {
@@ -254,7 +252,6 @@ fn enforcement(client: &Client) -> Result<BTreeMap<String, Present>> {
     let present = |Service { spec, .. }: Service| {
         let own = spec.task_template.networks.iter().filter_map(|it| networks.get(&it.target).copied());
         let present = match AccessRule::at_ports(&spec.labels, own).filter(|rule| !rule.is_audit) {
-            _ if spec.mode.replicated_job.is_some() || spec.mode.global_job.is_some() => Present::Job,
             None => Present::Open,
             Some(_) => Present::Closed,
         };
@@ -282,7 +279,6 @@ fn suggest(flows: &[Flow], enforced: &BTreeMap<String, Present>, only: Option<&s
         match present {
             Present::Open => command,
             Present::Closed => format!("# {command}  # replaces its rule at once"),
-            Present::Job => format!("# {command}  # runs the job again"),
         }
     };
     columns::lines(sources.into_iter().map(command))?;

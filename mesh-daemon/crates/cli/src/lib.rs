@@ -141,7 +141,7 @@ enum Command<D: Subcommand> {
     /// Show the sites that the label mesh.https serves.
     #[command(subcommand)]
     Site(site::Command),
-    /// Manage firewall rules for published ports.
+    /// Manage firewall rules for published ports and egress.
     #[command(subcommand)]
     Firewall(firewall::Command),
     /// List containers.

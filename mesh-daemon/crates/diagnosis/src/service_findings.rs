@@ -114,7 +114,7 @@ impl<'a> Examined<'a> {
             _ if let Some(Reason::WaitsForHome { obstacle, .. }) = &reason => {
                 let is_there = matches!(obstacle, Obstacle::Occupied(_) | Obstacle::Unfit(_));
                 let fix = if is_there { "make the task fit that node" } else { "bring that node back" };
-                format!("{fix}; `meshctl volume choose` gives the data up")
+                format!("{fix}; `meshctl volume choose` gives the data up, or starts its standby copy")
             }
             TaskState::Pending if let Some(home) = self.home(task) => {
                 format!(
@@ -373,7 +373,7 @@ impl<'a> Examined<'a> {
         let unaided = if self.service.spec.annotations.labels.contains_key(REBALANCE_LABEL) {
             format!("its label {REBALANCE_LABEL} decides whether they spread by themselves")
         } else {
-            "by itself only a replica moves that listens on a port and has no long-lived connection".to_owned()
+            "a replica moves by itself only if it listens on a port, and has no writable mount and no long-lived connection".to_owned()
         };
         let fix = format!("`meshctl service restart {name}` spreads them now; {unaided}");
         self.view.nodes().iter().any(is_other).then(|| Finding::warning(CHECK, found, fix))

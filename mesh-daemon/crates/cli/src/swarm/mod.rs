@@ -203,7 +203,7 @@ pub(super) struct Restore {
     /// Read the unlock key of an encrypted backup from STDIN.
     #[arg(long)]
     unlock: bool,
-    /// Make a copy without floating addresses, which never stops the original.
+    /// Make a copy without egress, schedules or floating addresses, which cannot touch the original.
     #[arg(long)]
     rehearsal: bool,
 }
@@ -474,7 +474,7 @@ fn restore(client: &Client, restore: &Restore) -> Result<()> {
         "WARNING: standalone containers that are newer than the backup stop; their files stay until `docker rm`",
     );
     super::columns::warn(
-        "WARNING: a database whose spec or node has changed since the backup stops: see `docker service ps` for how to release it",
+        "WARNING: a service with data waits unless its task has run on: `meshctl service ps` says how to release it",
     );
     super::columns::warn(
         "WARNING: the swarm knows where data is only as of the backup: wait until all hosts have joined and are ready, and check `meshctl volume ls`, before you deploy newer services again",
