@@ -20,6 +20,8 @@ use crate::{ArchiveError, RuntimeError, StandbyLink, volume_marks};
 /// What the target has after the passes so far, and after the present one.
 const MANIFEST: &str = "manifest";
 const NEXT_MANIFEST: &str = "next-manifest";
+/// The pages of a database shrink to a fraction, and this level costs less than their two hops over TLS.
+const ZSTD_LEVEL: i32 = -1;
 /// After a longer pause, the next one might not fit.
 const LONG_PAUSE: Duration = Duration::from_millis(600);
 
@@ -61,6 +63,14 @@ pub(super) fn serve(volumes: Volumes, link: &mut dyn StandbyLink) -> Result<(), 
 
 fn inodes(volumes: &Volumes) -> Vec<Option<u64>> {
     volumes.roots.iter().map(|root| Some(fs::metadata(root).ok()?.ino())).collect()
+}
+
+/// Sends it as one frame of zstd.
+fn send_part(link: &mut dyn StandbyLink, volume: usize, part: Part<'_>) -> Result<(), ArchiveError> {
+    link.tell(Message::Volume(volume)).map_err(ArchiveError::Link)?;
+    let mut frame = zstd::Encoder::new(link, ZSTD_LEVEL).map_err(ArchiveError::Link)?;
+    part(&mut frame)?;
+    frame.finish().map(drop).map_err(ArchiveError::Link)
 }
 
 impl Source {
@@ -117,17 +127,14 @@ impl Source {
         for number in 0..self.volumes.roots.len() {
             let mut file = File::open(spool(number)).map_err(ArchiveError::Spool)?;
             fs::remove_file(spool(number)).map_err(ArchiveError::Spool)?;
-            link.tell(Message::Volume(number)).and_then(|()| io::copy(&mut file, link)).map_err(ArchiveError::Link)?;
+            send_part(link, number, &mut |out| io::copy(&mut file, out).map(drop).map_err(ArchiveError::Link))?;
         }
         Ok(pause)
     }
 
     /// Sends a pass beside the writers.
     fn send(&self, writers: &[Writers], link: &mut dyn StandbyLink) -> Result<Summary, ArchiveError> {
-        let summary = self.pass(writers, &mut |_| Ok(()), |number, write| {
-            link.tell(Message::Volume(number)).map_err(ArchiveError::Link)?;
-            write(link)
-        })?;
+        let summary = self.pass(writers, &mut |_| Ok(()), |number, part| send_part(link, number, part))?;
         self.keep_manifest().map(|()| summary)
     }
 

@@ -166,11 +166,13 @@ impl Round {
 
     fn take_pass(&mut self, tree: &str, link: &mut dyn StandbyLink) -> Result<(), ArchiveError> {
         let (folder, guard) = (&self.scratch.path, &mut self.scratch.guard());
+        let pass = &mut zstd::Decoder::new(link).map_err(ArchiveError::Link)?;
         match self.first {
-            Some(_) => Standby::new(&folder.join(DATA)).fill(tree, link, guard)?,
-            None => self.bytes += Standby::add_pass(folder, tree, link, guard)?,
+            Some(_) => Standby::new(&folder.join(DATA)).fill(tree, pass, guard)?,
+            None => self.bytes += Standby::add_pass(folder, tree, pass, guard)?,
         }
-        Ok(())
+        // The end of the frame follows the last step.
+        io::copy(pass, &mut io::sink()).map(drop).map_err(ArchiveError::Link)
     }
 
     fn commit(self, trees: &Path, copy: &StandbyCopy) -> Result<(), RuntimeError> {
