@@ -3,11 +3,9 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use harness::nodes::Nodes;
 use harness::{Plan, Wire, image};
-use nix::time::clock_getcpuclockid;
-use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 use crate::Effort;
@@ -101,9 +99,6 @@ fn measure(swarms: &[Nodes; 2], rounds: usize, change: Option<Change>) -> Result
 }
 
 fn processor_ms(nodes: &Nodes) -> Result<[f64; 2]> {
-    let of = |at: usize| {
-        let pid = nodes.nodes[at].pid().context("a daemon does not run")?;
-        anyhow::Ok(1e3 * Duration::from(clock_getcpuclockid(Pid::from_raw(pid.cast_signed()))?.now()?).as_secs_f64())
-    };
+    let of = |at: usize| nodes.nodes[at].processor_time().map(|time| 1e3 * time.as_secs_f64());
     Ok([of(LEADER)?, of(BYSTANDER)?])
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use harness::disk::FileSystem;
 use harness::nodes::{NodeOptions, Nodes};
-use harness::postgres::{self, CONNECTION, IMAGE, LIBRARIES, WITNESS};
+use harness::postgres::{self, CONNECTION, IMAGE, LIBRARIES};
 use harness::process::Cmd;
 use harness::{Plan, Testbed};
 
@@ -18,9 +18,17 @@ const PGBENCH: &str = "/usr/lib/postgresql/15/bin/pgbench";
 const SCALE_PER_GB: u32 = 64;
 /// The interval of the copy whose cost is measured, and so the length of a run, in seconds.
 const INTERVAL: u32 = 60;
-/// The length of the run at 200 transactions a second, with the shortest interval.
-const LAST_RUN: u32 = 25;
+/// The seconds of the run at 200 transactions a second, with the shortest interval, and those more for each gigabyte. It outlasts the
+/// round that is under way at its start.
+const LAST_RUN: u32 = 30;
+const LAST_RUN_PER_GB: u32 = 7;
 const TIMEOUT: Duration = Duration::from_mins(20);
+/// PostgreSQL with its default settings.
+const SERVER: &str = "set -e; chown 999 /data; as='/bin/setpriv --reuid 999 --regid 999 --clear-groups'
+    test -d /data/db || { $as initdb --no-locale --auth trust /data/db; echo 'host all all all trust' >>/data/db/pg_hba.conf; }
+    rm -f /data/db/postmaster.pid; exec $as postgres -D /data/db -h '*' -k ''";
+/// The node of the database.
+const SOURCE: usize = 1;
 
 struct Bench(Nodes);
 
@@ -40,17 +48,18 @@ impl Bench {
             options,
         )?);
         bench.0.form(1)?;
-        let witness = bench.0.bed.folder(WITNESS)?;
-        fs::write(witness.join("stop-seconds"), "0")?;
-        bench.0.docker(1, &["volume", "create", "db"])?;
-        let mounts = format!(
-            "--mount src=db,dst=/data --mount {LIBRARIES} --mount type=bind,src={},dst=/witness",
-            witness.display()
+        for node in &bench.0.nodes[1..] {
+            harness::disk::bypass_page_cache(&node.root())?;
+        }
+        bench.0.docker(SOURCE, &["volume", "create", "db"])?;
+        let line = format!(
+            "service create -q --no-resolve-image --name db --constraint node.role==worker -p 5432:5432 --entrypoint sh \
+             --mount src=db,dst=/data --mount {LIBRARIES} {IMAGE} -c"
         );
-        bench.meshctl(&format!("service create -q --no-resolve-image --name db --constraint node.role==worker -p 5432:5432 {mounts} {IMAGE} db"))?;
+        bench.0.nodes[0].meshctl(&Vec::from_iter(line.split(' ').chain([SERVER])))?;
         bench.until_answers()?;
         bench
-            .client([PGBENCH, "--initialize", "--init-steps=dtGvp", &format!("--scale={}", gigabytes * SCALE_PER_GB)])
+            .client([PGBENCH, "--initialize", "--init-steps=dtgvp", &format!("--scale={}", gigabytes * SCALE_PER_GB)])
             .run()?;
         bench.sql("checkpoint")?;
         Ok(bench)
@@ -90,25 +99,38 @@ impl Bench {
         Ok(Run(times.len() as f64 / f64::from(seconds), times.into_iter().fold(0.0, f64::max) / 1e6))
     }
 
+    fn set_interval(&self, interval: &str) -> Result<()> {
+        self.meshctl(&format!("service update -d --label-add mesh.volumes.standby={interval} db")).map(drop)
+    }
+
     /// What `service ps` says of the standby.
     fn state(&self) -> Result<String> {
         Ok(self.meshctl("service ps db")?.lines().find(|line| line.contains("standby")).unwrap_or_default().to_owned())
     }
 
+    /// The seconds of processor time that the daemon of the database's node has taken.
+    fn processor_seconds(&self) -> Result<f64> {
+        Ok(self.0.nodes[SOURCE].processor_time()?.as_secs_f64())
+    }
+
     /// The cells of a row.
-    fn measure(&mut self) -> Result<String> {
-        let Run(bare, bare_stall) = self.pgbench(INTERVAL, &[])?;
+    fn measure(&mut self, gigabytes: u32) -> Result<String> {
         let begun = Instant::now();
-        self.meshctl(&format!("service update -d --label-add mesh.volumes.standby={INTERVAL}s db"))?;
+        self.set_interval("24h")?;
         while !self.state()?.contains("standby copy on") {
             ensure!(begun.elapsed() < TIMEOUT, "{}", self.state()?);
             std::thread::sleep(Duration::from_millis(500));
         }
         let first = begun.elapsed().as_secs_f64();
+        let Run(bare, bare_stall) = self.pgbench(INTERVAL, &[])?;
+        // A round begins at once, with the changes of a whole interval.
+        let before = self.processor_seconds()?;
+        self.set_interval(&format!("{INTERVAL}s"))?;
         let Run(rate, stall) = self.pgbench(INTERVAL, &[])?;
+        let processor = self.processor_seconds()? - before;
         let cost = 100.0 * (1.0 - rate / bare);
-        self.meshctl("service update -d --label-add mesh.volumes.standby=10s db")?;
-        self.pgbench(LAST_RUN, &["--rate=200"])?;
+        self.set_interval("10s")?;
+        self.pgbench(LAST_RUN + gigabytes * LAST_RUN_PER_GB, &["--rate=200"])?;
         let is_too_slow = self.state()?.contains("pause of one second");
 
         let newest = |bench: &Self| {
@@ -116,13 +138,13 @@ impl Bench {
             anyhow::Ok(time.trim().parse::<f64>()?)
         };
         let written = newest(self)?;
-        self.0.nodes[1].power_off(&self.0.bed)?;
+        self.0.nodes[SOURCE].power_off(&self.0.bed)?;
         self.0.until("the host is down", |nodes| Ok(nodes.ask(0, "/nodes/node2")?["Status"]["State"] == "down"))?;
         let begun = Instant::now();
         self.meshctl("volume choose db --node node3")?;
         self.until_answers()?;
         let (recovery, lost) = (begun.elapsed().as_secs_f64(), written - newest(self)?);
-        let costs = format!("{first:.0} | {bare:.0} | {cost:.1} | {bare_stall:.2} | {stall:.2}");
+        let costs = format!("{first:.0} | {bare:.0} | {cost:.1} | {processor:.1} | {bare_stall:.2} | {stall:.2}");
         let lost = if is_too_slow { format!("{lost:.0}: the pause is too short") } else { format!("{lost:.0}") };
         let verdict =
             goal::cells(&[Goal::AtMost(5.0).judge("cost", cost), Goal::AtMost(10.0).judge("recovery", recovery)]);
@@ -131,16 +153,17 @@ impl Bench {
 }
 
 pub(crate) fn run(effort: Effort) -> Result<String> {
-    let mut text = "| database | first copy, s | transactions a second without it | cost, % | longest stall without it, s | with it, s \
-                    | writes lost with the host, s | recovery, s | goal | |\n|---|---|---|---|---|---|---|---|---|---|\n"
+    let mut text = "| database | first copy, s | transactions a second without it | cost, % | processor time of the source, s | longest stall without it, s | with it, s \
+                    | writes lost with the host, s | recovery, s | goal | |\n|---|---|---|---|---|---|---|---|---|---|---|\n"
         .to_owned();
     for gigabytes in [1, 10].into_iter().take(effort.of(2, 1)) {
         for (kind, file_system) in [("ext4", FileSystem::Ext4), ("XFS", FileSystem::Xfs), ("Btrfs", FileSystem::Btrfs)]
         {
             let name = format!("{gigabytes} GB on {kind}");
             if is_wanted(&name) {
-                let cells =
-                    Bench::start(file_system, gigabytes).and_then(|mut bench| bench.measure()).context(name.clone())?;
+                let cells = Bench::start(file_system, gigabytes)
+                    .and_then(|mut bench| bench.measure(gigabytes))
+                    .context(name.clone())?;
                 eprintln!("{name}: {cells}");
                 text += &format!("| {name} | {cells} |\n");
             }

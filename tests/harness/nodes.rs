@@ -477,6 +477,12 @@ impl Node {
         self.process.as_ref().map(Proc::id)
     }
 
+    /// The processor time that its daemon has taken.
+    pub fn processor_time(&self) -> Result<Duration> {
+        let pid = self.pid().with_context(|| format!("{} is not running", self.host.name))?;
+        Ok(nix::time::clock_getcpuclockid(nix::unistd::Pid::from_raw(pid.cast_signed()))?.now()?.into())
+    }
+
     /// Memory of its daemon, KiB.
     pub fn resident(&self) -> Result<u64> {
         let process = self.process.as_ref().with_context(|| format!("{} is not running", self.host.name))?;
