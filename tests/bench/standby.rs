@@ -143,9 +143,10 @@ impl Bench {
         let begun = Instant::now();
         self.meshctl("volume choose db --node node3")?;
         self.until_answers()?;
-        let (recovery, lost) = (begun.elapsed().as_secs_f64(), written - newest(self)?);
+        let (recovery, kept) = (begun.elapsed().as_secs_f64(), newest(self)?);
+        let lost = if kept > 0.0 { format!("{:.0}", written - kept) } else { "all".to_owned() };
         let costs = format!("{first:.0} | {bare:.0} | {cost:.1} | {processor:.1} | {bare_stall:.2} | {stall:.2}");
-        let lost = if is_too_slow { format!("{lost:.0}: the pause is too short") } else { format!("{lost:.0}") };
+        let lost = if is_too_slow { format!("{lost}: the pause is too short") } else { lost };
         let verdict =
             goal::cells(&[Goal::AtMost(5.0).judge("cost", cost), Goal::AtMost(10.0).judge("recovery", recovery)]);
         Ok(format!("{costs} | {lost} | {recovery:.1} | {verdict}"))

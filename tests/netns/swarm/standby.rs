@@ -243,7 +243,7 @@ fn until_phase(nodes: &Nodes, phase: Phase) {
 }
 
 #[test]
-fn a_missed_pause_gives_large_files_baselines_and_the_standby_goes_on() {
+fn two_missed_pauses_give_large_files_baselines_and_the_standby_goes_on() {
     let _turn = turn();
     let nodes = start(FileSystem::Btrfs, 160_000);
     let still = volumes(&nodes, 1).join("one/_data/still");
@@ -253,16 +253,15 @@ fn a_missed_pause_gives_large_files_baselines_and_the_standby_goes_on() {
         folders.any(|folder| folder.path().join("baselines-0").exists())
     };
     for attempt in 0.. {
-        assert!(attempt < 5, "the daemon has never been stopped within a pause");
+        assert!(attempt < 12, "the daemon has never been stopped within two pauses in a row");
         until_phase(&nodes, Phase::Paused);
-        nodes.nodes[1].signal(Signal::SIGSTOP).unwrap();
-        std::thread::sleep(Duration::from_secs(1));
-        write(attempt << 20);
-        nodes.nodes[1].signal(Signal::SIGCONT).unwrap();
-        until_instant(&nodes, 1);
         if has_baselines() {
             break;
         }
+        nodes.nodes[1].signal(Signal::SIGSTOP).unwrap();
+        std::thread::sleep(Duration::from_millis(1200));
+        write(attempt << 20);
+        nodes.nodes[1].signal(Signal::SIGCONT).unwrap();
     }
     for offset in [10 << 20, 20 << 20] {
         write(offset);

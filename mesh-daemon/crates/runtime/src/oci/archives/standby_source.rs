@@ -1,9 +1,9 @@
 //! The source of a standby copy. In each round it sends the passes that lead from the target's instant to a new one.
 //!
 //! No pause waits for the network: the last pass goes to files first. The passes read each file that has changed, for as long as that
-//! fits the pause with room to spare. Only then do large files get baselines, since a file with a clone splits into ever more extents.
+//! fits the pause. Only then do large files get baselines, since a file with a clone splits into ever more extents.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Write as _};
 use std::os::unix::fs::MetadataExt as _;
@@ -22,8 +22,6 @@ const MANIFEST: &str = "manifest";
 const NEXT_MANIFEST: &str = "next-manifest";
 /// The pages of a database shrink to a fraction, and this level costs less than their two hops over TLS.
 const ZSTD_LEVEL: i32 = -1;
-/// After a longer pause, the next one might not fit.
-const LONG_PAUSE: Duration = Duration::from_millis(600);
 
 struct Source {
     volumes: Volumes,
@@ -32,6 +30,18 @@ struct Source {
     scratch: Scratch,
     /// For each volume. None until they are needed, and where files cannot be cloned.
     baselines: RefCell<Vec<Option<Baselines>>>,
+    /// Whether the last round has missed its pause. One miss may be a busy moment.
+    has_missed: Cell<bool>,
+}
+
+/// How an attempt at an instant has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    /// With the length of its pause.
+    Sent(Duration),
+    Missed,
+    /// The passes were too long to try a pause.
+    Hopeless,
 }
 
 /// Writes the part of a pass for one volume.
@@ -41,7 +51,13 @@ type Part<'a> = &'a mut dyn FnMut(&mut dyn io::Write) -> Result<(), ArchiveError
 pub(super) fn serve(volumes: Volumes, link: &mut dyn StandbyLink) -> Result<(), RuntimeError> {
     link.tell(Message::Size(volumes.measure()?)).map_err(ArchiveError::Link)?;
     let baselines = RefCell::new(Vec::from_iter(volumes.roots.iter().map(|_| None)));
-    let source = Source { inodes: inodes(&volumes), scratch: volumes.inner.scratch()?, volumes, baselines };
+    let source = Source {
+        inodes: inodes(&volumes),
+        scratch: volumes.inner.scratch()?,
+        volumes,
+        baselines,
+        has_missed: Cell::new(false),
+    };
     let manifest = source.scratch.path.join(MANIFEST);
     File::create(&manifest)
         .and_then(|mut file| io::copy(link, &mut file))
@@ -75,12 +91,15 @@ fn send_part(link: &mut dyn StandbyLink, volume: usize, part: Part<'_>) -> Resul
 
 impl Source {
     fn round(&self, link: &mut dyn StandbyLink) -> Result<(), RuntimeError> {
-        let mut pause = self.attempt(link)?;
-        if pause.is_none_or(|pause| pause > LONG_PAUSE) && self.begin_baselines()? && pause.is_none() {
-            pause = self.attempt(link)?;
+        let mut attempt = self.attempt(link)?;
+        let had_missed = self.has_missed.replace(attempt == Attempt::Missed);
+        let is_too_large = attempt == Attempt::Hopeless || attempt == Attempt::Missed && had_missed;
+        if is_too_large && self.begin_baselines()? {
+            attempt = self.attempt(link)?;
         }
         let clones = self.baselines.borrow().iter().all(Option::is_some);
-        let pause_ms = pause.ok_or(ArchiveError::Slow { clones })?.as_millis();
+        let Attempt::Sent(pause) = attempt else { return Err(ArchiveError::Slow { clones }.into()) };
+        let pause_ms = pause.as_millis();
         tracing::debug!(volumes = ?self.volumes.names, pause_ms, clones, "sent an instant of volumes");
         Ok(())
     }
@@ -105,11 +124,11 @@ impl Source {
         if has_files && inodes(&self.volumes) == self.inodes { Ok(()) } else { Err(ArchiveError::Emptied) }
     }
 
-    /// Sends the passes to an instant. Returns the length of the pause, or None if a second is not enough.
-    fn attempt(&self, link: &mut dyn StandbyLink) -> Result<Option<Duration>, RuntimeError> {
+    /// Sends the passes to an instant.
+    fn attempt(&self, link: &mut dyn StandbyLink) -> Result<Attempt, RuntimeError> {
         self.check()?;
         if !self.volumes.catch_up(|writers| self.send(writers, link))? {
-            return Ok(None);
+            return Ok(Attempt::Hopeless);
         }
         link.tell(Message::Instant).map_err(ArchiveError::Link)?;
         let spool = |number: usize| self.scratch.path.join(format!("pass-{number}"));
@@ -120,16 +139,14 @@ impl Source {
             })?;
             self.check()
         })?;
-        if pause.is_none() {
-            return Ok(None);
-        }
+        let Some(pause) = pause else { return Ok(Attempt::Missed) };
         self.keep_manifest()?;
         for number in 0..self.volumes.roots.len() {
             let mut file = File::open(spool(number)).map_err(ArchiveError::Spool)?;
             fs::remove_file(spool(number)).map_err(ArchiveError::Spool)?;
             send_part(link, number, &mut |out| io::copy(&mut file, out).map(drop).map_err(ArchiveError::Link))?;
         }
-        Ok(pause)
+        Ok(Attempt::Sent(pause))
     }
 
     /// Sends a pass beside the writers.
