@@ -262,6 +262,7 @@ fn a_client_that_both_files_allow_gets_in_during_a_failed_deployment_and_after_i
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn an_acl_that_keeps_a_task_out_is_named_and_a_wrong_name_outlasts_the_minute() {
     let _turn = turn();
     let nodes = swarm(2, 1);

@@ -18,6 +18,7 @@ fn open(nodes: &Nodes) -> (Server, Browser) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn the_dashboard_shows_a_blocked_tunnel_a_crash_loop_and_a_lost_quorum() {
     let _turn = turn();
     let mut nodes = swarm(2, 2);

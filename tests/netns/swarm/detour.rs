@@ -48,6 +48,7 @@ fn check_detour(nodes: &Nodes, leader: usize, other: usize, lost: usize) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_worker_that_loses_only_the_leader_keeps_its_tasks_and_gets_new_ones() {
     let _turn = turn();
     let nodes = swarm(4, 3);

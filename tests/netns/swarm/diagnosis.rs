@@ -167,6 +167,7 @@ fn a_proxy_is_told_which_of_its_addresses_is_wrong() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn calls_out_of_an_internal_network_and_to_a_shared_alias_are_named() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -187,6 +188,7 @@ fn calls_out_of_an_internal_network_and_to_a_shared_alias_are_named() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_task_in_the_hosts_network_has_only_its_own_sockets_and_a_backup_may_end() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -202,6 +204,7 @@ fn a_task_in_the_hosts_network_has_only_its_own_sockets_and_a_backup_may_end() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_new_rule_leaves_an_unfinished_update_as_it_is_and_outlasts_its_rollback() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -228,6 +231,7 @@ fn a_new_rule_leaves_an_unfinished_update_as_it_is_and_outlasts_its_rollback() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_denied_job_is_named_although_its_node_runs_nothing_else() {
     let _turn = turn();
     let nodes = swarm(2, 1);

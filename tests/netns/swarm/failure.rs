@@ -94,6 +94,7 @@ fn stop_and_start(nodes: &mut Nodes) {
 
 /// A manager that hears nobody, or knows nobody any more, takes no node for gone.
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_switch_that_fails_and_managers_that_restart_cost_no_task() {
     const LONG: Duration = Duration::from_secs(20);
     let _turn = turn();

@@ -95,6 +95,7 @@ fn a_manager_that_was_cut_off_yields_to_the_restored_swarm_until_it_is_activated
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_manager_with_a_new_address_finds_the_restored_swarm_at_its_old_one() {
     let _turn = turn();
     let (mut nodes, backup) = backed_up(3, 1);
@@ -121,6 +122,7 @@ fn a_former_majority_yields_to_a_forced_new_cluster() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_worker_that_reaches_the_former_majority_first_follows_the_recovery() {
     let _turn = turn();
     let (mut nodes, _) = backed_up(4, 3);
@@ -142,6 +144,7 @@ fn a_worker_that_reaches_the_former_majority_first_follows_the_recovery() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_former_manager_without_a_quorum_releases_the_address() {
     let _turn = turn();
     let (mut nodes, backup) = backed_up(3, 2);
@@ -318,6 +321,7 @@ fn a_manager_that_hears_again_asks_for_the_address_before_it_is_fenced() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_worker_fences_a_former_manager_that_has_the_address_of_the_new_one() {
     let _turn = turn();
     let (mut nodes, backup) = backed_up(3, 1);

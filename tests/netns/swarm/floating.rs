@@ -311,6 +311,7 @@ fn the_clients_return_to_a_holder_whose_unseen_rival_has_died() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_node_that_boots_cut_off_and_lacks_a_service_takes_the_address_only_from_a_dead_holder() {
     let _turn = turn();
     let mut nodes = swarm(2, 1);
@@ -333,6 +334,7 @@ fn a_node_that_boots_cut_off_and_lacks_a_service_takes_the_address_only_from_a_d
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_manager_that_boots_and_meets_no_other_node_takes_the_address_only_from_a_dead_holder() {
     let _turn = turn();
     let mut nodes = swarm(2, 1);
@@ -427,6 +429,7 @@ fn routing_hook(bed: &Testbed, folder: &Path, node: usize) -> String {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn with_a_hook_a_node_that_lacks_a_service_takes_the_address_only_when_its_pings_go_unanswered() {
     let _turn = turn();
     let bed = Testbed::new(&plan(2)).unwrap();

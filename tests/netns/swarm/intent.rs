@@ -21,6 +21,7 @@ fn backups(nodes: &Nodes, at: usize) -> usize {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_manager_that_crashes_twice_in_its_leave_gives_up_its_vote_and_keeps_its_backups() {
     let _turn = turn();
     let mut nodes = swarm(2, 2);
@@ -49,6 +50,7 @@ fn a_manager_that_crashes_twice_in_its_leave_gives_up_its_vote_and_keeps_its_bac
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_promotion_completes_if_the_daemon_dies_while_it_creates_the_log() {
     let _turn = turn();
     let mut nodes = swarm(2, 1);

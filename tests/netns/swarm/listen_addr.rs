@@ -117,6 +117,7 @@ pub(super) fn put_behind_nat(nodes: &Nodes, private: Ipv4Addr) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_swarm_starts_on_loopback_and_grows_through_a_nat_on_other_ports() {
     let _turn = turn();
     let nodes = nodes(2);

@@ -88,6 +88,7 @@ fn a_leader_that_is_demoted_while_it_is_cut_off_becomes_a_worker() {
 
 /// The last manager may go before who joins there has a vote.
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn who_joins_a_swarm_that_ends_is_in_none_and_says_so() {
     let _turn = turn();
     let nodes = nodes(2);

@@ -92,6 +92,7 @@ pub(super) fn subscribed(nodes: &Nodes) -> Receiver {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn the_loss_of_the_leader_of_the_quorum_and_of_all_managers_is_posted() {
     let _turn = turn();
     let mut nodes = swarm(4, 3);

@@ -24,6 +24,7 @@ fn tasks(nodes: &Nodes, services: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_blink_replaces_only_the_stateless_replicas_of_a_single_node() {
     const KEPT: [&str; 4] = ["db", "single", "job", "scratch"];
     let _turn = turn();

@@ -19,6 +19,7 @@ fn warnings(nodes: &Nodes) -> anyhow::Result<String> {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_node_whose_tasks_die_with_its_daemon_is_not_waited_for() {
     let _turn = turn();
     let mut nodes = with_service(swarm(4, 1));

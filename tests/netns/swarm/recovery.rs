@@ -21,6 +21,7 @@ fn listed(nodes: &Nodes, at: usize) -> anyhow::Result<Vec<String>> {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn the_last_manager_of_three_goes_on_alone_and_takes_others_in_again() {
     let _turn = turn();
     let mut nodes = swarm(4, 3);

@@ -25,6 +25,7 @@ fn seen(nodes: &Nodes) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn megabytes_of_configs_reach_their_tasks_and_a_torn_file_of_the_node_costs_no_task() {
     let _turn = turn();
     let mut nodes = swarm(2, 1);

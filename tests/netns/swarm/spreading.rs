@@ -23,6 +23,7 @@ fn meshctl(nodes: &Nodes, line: &str) -> String {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_replica_leaves_a_node_that_has_all_unless_that_could_harm() {
     let _turn = turn();
     let nodes = swarm(2, 1);

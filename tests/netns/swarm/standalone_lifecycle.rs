@@ -172,6 +172,7 @@ fn policies_outlast_a_reboot(nodes: &mut Nodes) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn connections_to_published_ports_outlast_network_changes() {
     let _turn = turn();
     let mut nodes = swarm(2, 1);

@@ -28,6 +28,7 @@ fn trusted(nodes: &Nodes, at: usize) -> anyhow::Result<Vec<String>> {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn the_root_is_rotated_under_traffic_past_a_lost_leader_and_nodes_that_were_away() {
     let _turn = turn();
     let mut nodes = swarm(4, 3);
@@ -88,6 +89,7 @@ fn a_swarm_that_was_off_until_all_its_certificates_had_ended_comes_back_by_itsel
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_swarm_that_was_formed_while_its_clocks_were_ahead_comes_back_by_itself() {
     let _turn = turn();
     let bed = Testbed::new(&plan(4)).unwrap();

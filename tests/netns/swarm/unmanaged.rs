@@ -77,6 +77,7 @@ fn without_a_manager_restarted_daemons_keep_their_traffic_and_avoid_dead_nodes_a
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn without_a_manager_a_silent_host_gets_no_new_clients_and_one_without_a_daemon_does() {
     let _turn = turn();
     let options = |_| NodeOptions { arguments: vec!["--restart-grace=1".to_owned()], ..NodeOptions::default() };
@@ -112,6 +113,7 @@ fn without_a_manager_a_silent_host_gets_no_new_clients_and_one_without_a_daemon_
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_host_that_dies_while_its_daemon_is_away_stays_out_of_the_maps_of_a_restarted_manager() {
     let _turn = turn();
     let mut nodes = swarm(2, 1);

@@ -61,6 +61,7 @@ fn a_first_certificate_waits_for_the_firewall_and_the_name_and_survives_a_restor
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_site_outlives_the_host_of_its_leader_whose_successor_renews_the_certificate() {
     let _turn = turn();
     let Some((authority, mut web)) = start(3, Duration::from_secs(75)) else { return };
