@@ -114,8 +114,9 @@ fn in_slot(view: &View, service: &str, slot: &str) -> Option<Arc<Task>> {
     let service = Service::table(view).by_name(service).next()?;
     let slot: u64 = slot.parse().ok()?;
     let tasks = view.tasks().by_key(Key::Service(service.id));
-    let mut running = tasks.filter(|task| task.public_slot() == slot && task.status.state == TaskState::Running);
-    running.next().map(Arc::clone)
+    let running = tasks.filter(|task| task.public_slot() == slot && task.status.state == TaskState::Running);
+    // A task on a lost node keeps the state that it has last reported, beside its successor.
+    running.max_by_key(|task| (task.desired_state == TaskState::Running, task.meta.created_at)).map(Arc::clone)
 }
 
 /// Proxies a request to another node.
