@@ -138,6 +138,8 @@ fn fail_over(nodes: &mut Nodes, from: usize, to: usize) {
     assert!(
         number_on(nodes, to) >= copied && std::fs::read(volumes(nodes, to).join("one/_data/still")).unwrap() == still
     );
+    // The task on the lost node has last said that it runs.
+    run(nodes, "meshctl exec db.1 sh -c true");
     boot(nodes, from);
     until_copy_on(nodes, &[&format!("node{}", from + 1)]);
 }
@@ -208,11 +210,16 @@ fn a_standby_on_a_full_disk_stays_whole_and_is_reported() {
     let processes = freezer(&nodes).unwrap().0.with_file_name("cgroup.procs").display().to_string();
     let stop = format!("for try in 1 2 3; do kill -STOP $(cat {processes}) || true; done");
     run(&nodes, &format!("{stop}; rm {0}/one/_data/* {0}/two/_data/*", volumes(&nodes, 1).display()));
-    until_said(&nodes, "meshctl service ps db", "have no files");
+    until_said(&nodes, "meshctl service ps db", "were found empty");
     run(&nodes, &format!("kill -KILL $(cat {processes}) || true"));
     until_said(&nodes, "meshctl service ps --no-trunc db", "is empty");
+
+    // Nor does a file that comes later, as one that a program writes when it stops.
+    std::fs::write(volumes(&nodes, 1).join("one/_data/late"), "").unwrap();
+    run(&nodes, "meshctl service update --force -d db; sleep 15");
     assert!(instant(&nodes).unwrap() >= last);
-    run(&nodes, "meshctl volume choose db --node node3");
+    run(&nodes, "meshctl service scale db=0");
+    run(&nodes, "meshctl volume choose db --node node3; meshctl service scale -d db=1");
     assert_eq!(nodes.until_running(0, "db", 1).unwrap()[0].1, "node3");
     assert!(number_on(&nodes, 2) >= last);
 }

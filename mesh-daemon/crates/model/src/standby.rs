@@ -40,6 +40,8 @@ pub struct Standby {
     pub error: String,
     /// The nodes that have yet to remove an earlier copy.
     pub spare: Vec<NodeId>,
+    /// Whether a round has found all volumes empty. No round replaces the copy until the user has chosen it, or the volumes.
+    pub is_held: bool,
 }
 
 impl Standby {
@@ -49,6 +51,7 @@ impl Standby {
         self.spare.extend(std::mem::replace(&mut self.copy, copy).map(|former| former.node));
         self.spare.retain(|node| Some(*node) != kept);
         self.error.clear();
+        self.is_held = false;
     }
 }
 
@@ -108,6 +111,8 @@ pub enum Message {
     Instant,
     /// The source has got no instant, for this reason. It takes further rounds.
     Missed(String),
+    /// The source has no files in any of the volumes. It takes further rounds.
+    Emptied,
     /// The source has sent the instant, or the target has it on its disk.
     Complete,
     /// The leader tells the target that the passes so far make an instant.

@@ -86,8 +86,10 @@ pub enum ArchiveError {
     Busy(usize),
     #[error("its changed files take more than a pause of one second: {}", if *clones { WITH_CLONES } else { WITHOUT_CLONES })]
     Slow { clones: bool },
-    #[error("its volumes have no files, or were replaced")]
+    #[error("its volumes have no files")]
     Emptied,
+    #[error("its volumes were replaced")]
+    Replaced,
     #[error("the disk has no room for {mib} MiB")]
     Full { mib: u64 },
     #[error("something else has used volume {0} meanwhile")]

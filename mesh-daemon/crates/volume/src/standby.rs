@@ -170,6 +170,15 @@ impl Registry {
             return Err(format!("it has more than {MAX_VOLUMES} volumes"));
         }
         wish.slots.iter().try_for_each(|slot| self.check_source(slot, &wish.volume))?;
+        // A program may write a file as it stops, or begin afresh.
+        let is_held = wish.volume.standby.as_ref().is_some_and(|standby| standby.is_held && standby.copy.is_some());
+        if let Some(slot) = wish.slots.first().filter(|_| is_held) {
+            return Err(format!(
+                "its volumes were found empty, so the copy is held: scale the service to 0 and choose the copy's node, or go on \
+                 from the volumes with `meshctl volume choose {slot} --node {}`",
+                self.hostname(&wish.volume)
+            ));
+        }
         let is_eligible = |node: &&Arc<Node>| {
             let has_own =
                 |name: &String| self.on(node.id, name).is_some_and(|own| self.current_claims(own).next().is_some());
@@ -302,20 +311,30 @@ impl Registry {
         (!set.volumes.is_empty()).then_some(Promotion { of: volume.id, set, sharers })
     }
 
-    /// Fails if a choice would start a slot without any file, although it has asked for a standby copy and has one.
+    /// Fails if a choice would pass the standby copy of a slot over, for an empty start or for files that are older than that copy.
     ///
     /// # Errors
     /// A sentence for the user.
-    pub fn check_empty_start(&self, slot: &Slot, node: &Node, survey: &Survey) -> Result<(), String> {
-        let is_empty = self.interval_of(slot).is_some() && !has_files(slot, node.id, survey);
-        match self.standby_of(slot, Timestamp::MIN).and_then(|standby| standby.choice()).filter(|_| is_empty) {
-            Some(choice) => Err(format!(
-                "node {} has no files of {slot}: start from its standby copy with {choice}, or remove the label {} to start empty",
-                node.name(),
-                standby::STANDBY_LABEL
-            )),
-            None => Ok(()),
-        }
+    pub fn check_passing_over(&self, slot: &Slot, node: &Node, survey: &Survey) -> Result<(), String> {
+        let standby = self.interval_of(slot).and_then(|_| self.standby_of(slot, Timestamp::MIN));
+        let Some((choice, home)) = standby.and_then(|it| Some((it.choice()?, it.volume.node))) else { return Ok(()) };
+        let (has, start) = match has_files(slot, node.id, survey) {
+            true if node.id == home => return Ok(()),
+            true => ("other files than the present ones", "with those"),
+            false => ("no files", "empty"),
+        };
+        Err(format!(
+            "node {} has {has} of {slot}: start from its standby copy with {choice}, or remove the label {} to start {start}",
+            node.name(),
+            standby::STANDBY_LABEL
+        ))
+    }
+
+    /// The volume whose standby copy is held, if the user chooses the node with that volume.
+    #[must_use]
+    pub fn released_standby(&self, slot: &Slot, node: NodeId) -> Option<VolumeId> {
+        let volume = self.wish_of(slot.clone())?.volume;
+        (volume.node == node && volume.standby.as_ref()?.is_held).then_some(volume.id)
     }
 
     fn is_ready(&self, node: NodeId) -> bool {

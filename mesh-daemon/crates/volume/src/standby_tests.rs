@@ -76,6 +76,17 @@ fn claim(tx: &mut Tx, change: fn(&mut Claim)) {
     tx.modify::<Volume>(DATA, |it| change(&mut it.claims[0])).unwrap();
 }
 
+/// Only this node has the volume.
+fn survey(at: u128, has_files: bool) -> Survey {
+    let mut survey = Survey::default();
+    survey.copies.insert(node(at), vec![FoundCopy { name: "data".to_owned(), has_files, ..FoundCopy::default() }]);
+    survey
+}
+
+fn held(tx: &mut Tx) {
+    tx.modify::<Volume>(DATA, |it| it.standby.as_mut().unwrap().is_held = true).unwrap();
+}
+
 fn unlabel(tx: &mut Tx) {
     tx.modify::<Service>(DB, |it| it.spec.annotations.labels.clear()).unwrap();
 }
@@ -90,7 +101,8 @@ fn a_round_goes_from_the_latest_data_to_a_node_that_could_run_the_slot() {
         tx.modify::<Service>(DB, |it| it.spec.task.placement.constraints.push("node.role==manager".to_owned()))
             .unwrap();
     };
-    let cases: [(&str, Change, i64, Result<u128, &str>); 11] = [
+    let cases: [(&str, Change, i64, Result<u128, &str>); 12] = [
+        ("its volume was emptied", held, 60, Err("volume choose db.1 --node node1")),
         ("all is well", |_| {}, 60, Ok(2)),
         ("its node is drained", |tx| drain(tx, 2), 60, Ok(3)),
         ("its node reboots", |tx| down(tx, 2), 300, Err("node2 does not answer")),
@@ -143,6 +155,29 @@ fn a_copy_goes_only_if_its_label_has_gone_while_its_volume_is_well() {
 }
 
 #[test]
+fn a_choice_passes_a_standby_over_only_for_the_present_files_or_without_the_label() {
+    let cases: [(Change, u128, bool, &str); 6] = [
+        (|_| {}, 1, true, ""),
+        (|_| {}, 1, false, "has no files"),
+        (|_| {}, 3, false, "has no files"),
+        (|tx| down(tx, 1), 3, true, "has other files"),
+        (unlabel, 3, true, ""),
+        (unlabel, 3, false, ""),
+    ];
+    for (change, at, has_files, refusal) in cases {
+        let registry = swarm(change);
+        let slot = Slot::of_service(registry.services().get(DB).unwrap(), 1).unwrap();
+        let checked =
+            registry.check_passing_over(&slot, registry.nodes().get(node(at)).unwrap(), &survey(at, has_files));
+        assert!(checked.as_ref().map_or_else(|why| why.contains(refusal), |()| true), "node{at}: {checked:?}");
+        assert_eq!(checked.is_ok(), refusal.is_empty(), "node{at}");
+    }
+    let registry = swarm(held);
+    let slot = Slot::of_service(registry.services().get(DB).unwrap(), 1).unwrap();
+    assert_eq!([1, 2, 3].map(|at| registry.released_standby(&slot, node(at))), [Some(DATA), None, None]);
+}
+
+#[test]
 fn a_choice_takes_the_standby_of_the_present_data_before_an_earlier_copy_of_that_node() {
     let cases: [(&str, Change, u128, bool, bool); 6] = [
         ("the home is down", |tx| down(tx, 1), 2, false, true),
@@ -153,10 +188,7 @@ fn a_choice_takes_the_standby_of_the_present_data_before_an_earlier_copy_of_that
         ("the node has nothing else", |_| {}, 2, false, true),
     ];
     for (what, change, chosen, has_files, expected) in cases {
-        let (registry, mut survey) = (swarm(change), Survey::default());
-        survey
-            .copies
-            .insert(node(chosen), vec![FoundCopy { name: "data".to_owned(), has_files, ..FoundCopy::default() }]);
+        let (registry, survey) = (swarm(change), survey(chosen, has_files));
         let slot = Slot::of_service(registry.services().get(DB).unwrap(), 1).unwrap();
         assert_eq!(registry.promotion(&slot, node(chosen), &survey).is_some(), expected, "{what}");
     }

@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use mesh_control::find;
-use mesh_model::id::{NodeId, VolumeMoveId};
+use mesh_model::id::{NodeId, VolumeId, VolumeMoveId};
 use mesh_model::node::Node;
 use mesh_model::service::Service;
 use mesh_model::standby::{Standby, StandbyCopy};
@@ -131,11 +131,13 @@ pub(crate) async fn choose(
     let promoted = match &promotion {
         Some(promotion) => Some(promote(&api, promotion, &node).await?),
         None => {
-            Registry::new(&view).check_empty_start(&slot, &node, &found).map(|()| None).map_err(Error::precondition)?
+            Registry::new(&view).check_passing_over(&slot, &node, &found).map(|()| None).map_err(Error::precondition)?
         }
     };
     api.update(|tx| {
-        promotion.iter().try_for_each(|promotion| change_standby(tx, promotion, |standby| standby.replace(None)))?;
+        promotion.iter().try_for_each(|promotion| change_standby(tx, promotion.of, |standby| standby.replace(None)))?;
+        let released = Registry::new(tx).released_standby(&slot, node.id);
+        released.into_iter().try_for_each(|id| change_standby(tx, id, |standby| standby.is_held = false))?;
         let mut registry = Registry::new(tx);
         let stopped = registry.choose_node(&slot_in(tx)?, &node, &found).map_err(Error::precondition)?;
         Change::apply_all(&registry.take_changes(), tx)?;
@@ -181,7 +183,7 @@ async fn promote(api: &ApiContext, promotion: &Promotion, node: &Node) -> Result
         Some(copy) => Ok(copy),
         None => {
             // Whatever is left of it stays on the node.
-            api.update(|tx| change_standby(tx, promotion, |standby| standby.copy = None)).await?;
+            api.update(|tx| change_standby(tx, promotion.of, |standby| standby.copy = None)).await?;
             Err(Error::bad(format!(
                 "node {name} no longer has the standby copy {}: repeat the command only to start with whatever else it has",
                 promotion.set.name
@@ -190,8 +192,8 @@ async fn promote(api: &ApiContext, promotion: &Promotion, node: &Node) -> Result
     }
 }
 
-fn change_standby(tx: &mut Tx, promotion: &Promotion, change: fn(&mut Standby)) -> Result<(), Error> {
-    Ok(tx.modify::<Volume>(promotion.of, |volume| volume.standby.iter_mut().for_each(change))?)
+fn change_standby(tx: &mut Tx, volume: VolumeId, change: fn(&mut Standby)) -> Result<(), Error> {
+    Ok(tx.modify::<Volume>(volume, |volume| volume.standby.iter_mut().for_each(change))?)
 }
 
 fn node_name(view: &Tables, id: NodeId) -> String {

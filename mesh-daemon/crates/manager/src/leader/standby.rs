@@ -55,6 +55,8 @@ struct Session {
 enum Miss {
     /// The session goes on.
     NoInstant(String),
+    /// The volumes have no files.
+    Emptied,
     Source(String),
     Target(String),
     /// The volumes have another way by now.
@@ -151,6 +153,10 @@ impl Rounds {
                 return self.record(term, |standby| standby.replace(Some(copy.clone()))).await;
             }
             Err(Miss::Rerouted) => return Ok(()),
+            Err(Miss::Emptied) => {
+                self.record(term, |standby| standby.is_held = standby.copy.is_some()).await?;
+                "its volumes have no files".to_owned()
+            }
             Err(Miss::NoInstant(why)) => {
                 *kept = session.filter(|_| !(has_copy && has_had_enough));
                 why
@@ -180,6 +186,7 @@ impl Rounds {
             match decoded(&message) {
                 Some(Message::Instant) => taken_at = term.clock.now(),
                 Some(Message::Missed(why)) => return Err(Miss::NoInstant(why)),
+                Some(Message::Emptied) => return Err(Miss::Emptied),
                 Some(Message::Complete) => break,
                 _ => session.target.send(message).await.map_err(of_target)?,
             }

@@ -71,6 +71,7 @@ pub(super) fn serve(volumes: Volumes, link: &mut dyn StandbyLink) -> Result<(), 
             Err(RuntimeError::Archive(
                 missed @ (ArchiveError::Slow { .. } | ArchiveError::Restless(_) | ArchiveError::NoPause(_)),
             )) => Message::Missed(chain(&missed)),
+            Err(RuntimeError::Archive(ArchiveError::Emptied)) => Message::Emptied,
             Err(error) => return Err(error),
         };
         link.tell(message).map_err(ArchiveError::Link)?;
@@ -120,8 +121,11 @@ impl Source {
 
     /// A disk that is not mounted must not empty the standby copy too.
     fn check(&self) -> Result<(), ArchiveError> {
+        if inodes(&self.volumes) != self.inodes {
+            return Err(ArchiveError::Replaced);
+        }
         let has_files = self.volumes.roots.iter().any(|root| volume_marks::has_files(root));
-        if has_files && inodes(&self.volumes) == self.inodes { Ok(()) } else { Err(ArchiveError::Emptied) }
+        if has_files { Ok(()) } else { Err(ArchiveError::Emptied) }
     }
 
     /// Sends the passes to an instant.
