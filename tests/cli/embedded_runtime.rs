@@ -126,8 +126,9 @@ fn check_truncated_archive(node: &Node) {
     let script = format!("mkdir -p /deep/{half} /more/{half} && mv /more /deep/{half}");
     node.docker(&["exec", "box", "sh", "-c", &script]).unwrap();
     assert!(docker(node, "cp box:/deep -").contains(&format!("deep/{half}/more/{half}/")));
-    // A loopback interface has no `duplex`, so reading that file fails.
-    assert_refused(node, "cp box:/sys/devices/virtual/net/lo -", "EOF");
+    assert_refused(node, "cp box:/sys/devices/virtual/net/lo -", "the kernel generates");
+    // The whole tree has files of the kernel that cannot be read, such as the `duplex` of a loopback interface.
+    assert_refused(node, "cp box:/ -", "EOF");
 }
 
 fn check_refusals(node: &Node, dir: &str) {
