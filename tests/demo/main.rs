@@ -10,6 +10,7 @@ mod autoscale;
 mod datapath;
 mod environment;
 mod shipping;
+mod sick_replica;
 mod tutorial;
 
 use anyhow::{Result, bail};

@@ -65,6 +65,7 @@ pub(crate) fn play(cli: Cli, end: End) -> Result<()> {
     power_off(&mut demo)?;
     power_on(&mut demo)?;
     update(&demo)?;
+    crate::sick_replica::play(&demo)?;
     crate::shipping::play(&demo)?;
     crate::autoscale::play(&demo)?;
     lose_the_manager(&mut demo)?;

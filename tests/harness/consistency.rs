@@ -148,7 +148,8 @@ fn held(tables: &Tables, published: &BTreeSet<Port>) -> MapView {
     for (key, service) in &tables.services {
         let port = (key.proto, u16::from_be_bytes(key.port));
         if key.proto != 0 && !published.contains(&port) {
-            held.own.ports.insert(port);
+            // The others lead from the address of a task that has left to its replicas.
+            held.own.ports.extend(key.is_published().then_some(port));
             continue;
         }
         // A port is published at each node's own addresses.
