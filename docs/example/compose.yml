@@ -70,7 +70,6 @@ services:
     deploy:
       labels:
         mesh.allow-from: shop_app, shop_migrate, shop_backup, shop_restore
-        mesh.volumes: wait
         mesh.volumes.standby: 1m
       placement: {constraints: [node.labels.db==true]}
       update_config: {failure_action: rollback}

@@ -249,11 +249,14 @@ fn kill_until_gone(list: impl Fn() -> Result<Vec<i32>>) -> Result<()> {
             return Ok(());
         }
         ensure!(Instant::now() < deadline, "processes {inside:?} do not die");
-        for pid in inside {
-            // It may have ended since; what counts is the next look.
-            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-            thaw(pid);
+        // All stop first, as in a power cut. A shell would otherwise go on to its next command when its child is killed before it.
+        for signal in [Signal::SIGSTOP, Signal::SIGKILL] {
+            for pid in &inside {
+                // It may have ended since; what counts is the next look.
+                let _ = kill(Pid::from_raw(*pid), signal);
+            }
         }
+        inside.into_iter().for_each(thaw);
         std::thread::sleep(POLL_INTERVAL);
     }
 }

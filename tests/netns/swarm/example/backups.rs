@@ -1,7 +1,6 @@
 //! The example's backups: what a run stores, what it refuses to store, and what a restore brings back.
 
 use anyhow::{Context as _, Result, ensure};
-use harness::floating::FLOATING;
 use serde_json::Value;
 
 use super::site::{Site, commands};
@@ -53,20 +52,7 @@ pub(super) fn a_dump_that_breaks_off_is_not_stored(site: &Site) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn the_rows_outlive_their_host(site: &mut Site, notes: &str) -> Result<()> {
-    ensure!(site.nodes.running(0, "shop_db")?[0].1 == "node2", "the database is on another node");
-    site.nodes.until_standby(0)?;
-    site.nodes.move_address(FLOATING, 1)?;
-    // The next instant has all rows.
-    site.shell("meshctl service update -d --label-add mesh.volumes.standby=10s shop_db")?;
-    std::thread::sleep(std::time::Duration::from_secs(20));
-    site.nodes.nodes[1].power_off(&site.nodes.bed)?;
-    site.nodes.until("node2 is down", |nodes| Ok(nodes.ask(0, "/nodes/node2")?["Status"]["State"] == "down"))?;
-    site.request("version", "")?;
-    ensure!(site.authority.orders()? == 1, "the certificate was ordered again");
-    site.shell(&commands("After a lost host")?)?;
-    site.nodes.until_safe("the rows are back", |_| Ok(site.request("notes", "")? == notes))?;
-
+pub(super) fn a_restore_brings_the_rows_back(site: &Site, notes: &str) -> Result<()> {
     // As on a new database, where a migration makes tables, but no rows.
     site.shell(&format!("meshctl service scale shop_restore=1; {PSQL} 'truncate notes'"))?;
     a_run_fails(site, "has no rows")?;
@@ -93,7 +79,8 @@ pub(super) fn a_bad_dump_changes_nothing(site: &Site, notes: &str) -> Result<()>
 fn a_run_fails(site: &Site, cause: &str) -> Result<()> {
     let before = snapshots(site)?;
     ensure!(site.shell("meshctl service update --force shop_backup").is_err(), "the run has succeeded");
-    let logs = site.shell("meshctl service logs shop_backup 2>&1")?;
+    // The command fails once a host with some of the lines is lost.
+    let logs = site.shell("meshctl service logs shop_backup 2>&1 || true")?;
     ensure!(logs.contains(cause), "{logs}");
     ensure!(snapshots(site)? == before, "a failed run has changed the snapshots");
     Ok(())

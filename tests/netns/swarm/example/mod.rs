@@ -1,6 +1,7 @@
 //! Deploys docs/example by the commands of its README. `images.sh` makes stand-ins for the public images.
 
 mod backups;
+mod lost_hosts;
 mod site;
 
 use std::time::Duration;
@@ -31,7 +32,8 @@ fn the_production_example_works_as_its_readme_says() {
     let notes = site.request("notes", "").unwrap();
     assert!(notes.starts_with(NOTE), "{notes}");
     backups::a_dump_that_breaks_off_is_not_stored(&site).unwrap();
-    backups::the_rows_outlive_their_host(&mut site, &notes).unwrap();
+    lost_hosts::the_site_outlives_each_host_in_turn(&mut site).unwrap();
+    backups::a_restore_brings_the_rows_back(&site, &notes).unwrap();
     backups::a_bad_dump_changes_nothing(&site, &notes).unwrap();
     a_new_password_fails_no_request(&site).unwrap();
 }
