@@ -28,7 +28,7 @@ fn restore(nodes: &Nodes, file: &str) {
     let address = nodes.nodes[0].host.ip4.to_string();
     let restore = nodes.nodes[0].meshctl_command(&["swarm", "restore", file, "--advertise-addr", &address]);
     let said = restore.unwrap().attempt().unwrap();
-    assert!(said.status.success() && said.stderr.contains("has changed since the backup stops"), "{said:?}");
+    assert!(said.status.success() && said.stderr.contains("waits unless its task has run on"), "{said:?}");
 }
 
 /// The node whose task answers a client of this node.
