@@ -197,12 +197,14 @@ fn no_layer_reaches_outside_of_itself() {
     fs::write(outside.join("victim"), "whole").unwrap();
     let target = outside.to_str().unwrap();
     let victim = format!("{target}/victim");
+    // More steps up than any layer is deep end at the root.
+    let (root, from_root) = ([".."; 16].join("/"), format!("up{target}/new"));
     for entries in [
         vec![(EntryType::Regular, "../outside/new", "x")],
         vec![(EntryType::Regular, "a/../../outside/new", "x")],
         // Followed inside the layer alone.
         vec![(EntryType::Symlink, "link", target), (EntryType::Regular, "link/new", "x")],
-        vec![(EntryType::Symlink, "up", "../../../../.."), (EntryType::Regular, "up/tmp/new", "x")],
+        vec![(EntryType::Symlink, "up", root.as_str()), (EntryType::Regular, from_root.as_str(), "x")],
         vec![(EntryType::Link, "hard", victim.as_str()), (EntryType::Regular, "hard", "x")],
         vec![(EntryType::Symlink, "soft", victim.as_str()), (EntryType::Regular, "soft", "x")],
         vec![(EntryType::Symlink, "a", target), (EntryType::Regular, "a/.wh.victim", "")],
@@ -212,7 +214,7 @@ fn no_layer_reaches_outside_of_itself() {
         // Refused or not: what counts is what lies outside.
         let _ = store.unpack(&[layer(&entries)]);
         assert_eq!(fs::read_to_string(outside.join("victim")).unwrap(), "whole", "{name}");
-        assert_eq!((fs::read_dir(&outside).unwrap().count(), Path::new("/tmp/new").exists()), (1, false), "{name}");
+        assert_eq!(fs::read_dir(&outside).unwrap().count(), 1, "{name}");
     }
     let refused = store.unpack(&[layer(&[(EntryType::Regular, "../x", "x")])]).unwrap_err().to_string();
     assert!(refused.contains("\"../x\": it escapes the layer"), "{refused}");
