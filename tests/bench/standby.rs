@@ -145,10 +145,12 @@ impl Bench {
         self.until_answers()?;
         let (recovery, kept) = (begun.elapsed().as_secs_f64(), newest(self)?);
         let lost = if kept > 0.0 { format!("{:.0}", written - kept) } else { "all".to_owned() };
+        // The interval of 10 s, and as long again for a round.
+        let loss = Goal::AtMost(20.0).judge("loss", written - kept);
         let costs = format!("{first:.0} | {bare:.0} | {cost:.1} | {processor:.1} | {bare_stall:.2} | {stall:.2}");
         let lost = if is_too_slow { format!("{lost}: the pause is too short") } else { lost };
         let verdict =
-            goal::cells(&[Goal::AtMost(5.0).judge("cost", cost), Goal::AtMost(10.0).judge("recovery", recovery)]);
+            goal::cells(&[Goal::AtMost(5.0).judge("cost", cost), loss, Goal::AtMost(10.0).judge("recovery", recovery)]);
         Ok(format!("{costs} | {lost} | {recovery:.1} | {verdict}"))
     }
 }
