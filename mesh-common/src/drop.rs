@@ -24,7 +24,7 @@ numbered_enum! {
         GroupTraffic = 8,
         /// Neither IPv4, IPv6 nor ARP.
         UnknownProtocol = 9,
-        /// The target node has no usable route: its neighbour entry is not resolved yet.
+        /// The target node has no usable route: its neighbour entry is not resolved yet, or the VPN to it is down.
         NoNeighbour = 10,
         /// The kernel failed to grow or shrink the frame.
         NoRoom = 11,

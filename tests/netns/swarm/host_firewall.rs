@@ -68,7 +68,7 @@ fn load_rules(ns: &Netns, rules: &str) {
     ns.command(["nft", "-f", "-"]).input(format!("flush ruleset\n{rules}\n").as_bytes()).run().unwrap();
 }
 
-fn drops(nodes: &Nodes, at: usize, reason: &str) -> u64 {
+pub(super) fn drops(nodes: &Nodes, at: usize, reason: &str) -> u64 {
     let rows = nodes.nodes[at].dump("DROPS").unwrap();
     rows.iter().find(|row| row["name"] == reason).unwrap()["count"].as_u64().unwrap()
 }

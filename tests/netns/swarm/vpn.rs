@@ -1,15 +1,18 @@
 //! Nodes that a VPN joins: tunnels take its devices, which know no link-layer addresses.
 
-use std::net::Ipv4Addr;
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, UdpSocket};
 
 use harness::clients::ask;
 use harness::nodes::{NodeOptions, Nodes};
-use harness::vpn::Vpn;
+use harness::vpn::{DEVICE, Vpn};
 use harness::{Testbed, Transport};
 
+use super::host_firewall::drops;
 use super::{IMAGE, NAMED, TARGET, assert_served, image, is_served, names, patiently, plan, turn, until_ready};
 
 const PORT: u16 = 8080;
+const VXLAN_PORT: u16 = 4789;
 
 #[test]
 fn nodes_that_a_vpn_joins_serve_and_talk() {
@@ -26,10 +29,11 @@ fn nodes_that_a_vpn_joins_serve_and_talk() {
     nodes.docker(1, &join).unwrap();
     until_ready(&nodes, 2);
     nodes.docker(0, &["network", "create", "-d", "overlay", "net"]).unwrap();
-    let publish = format!("{PORT}:{TARGET}");
-    let create =
-        ["service", "create", "-d", "-q", "--name", "web", "--network", "net", "--replicas", "2", "-p", &publish];
-    nodes.docker(0, &[&create[..], &NAMED, &["--no-resolve-image", IMAGE]].concat()).unwrap();
+    let (tcp, udp) = (format!("{PORT}:{TARGET}"), format!("{PORT}:{TARGET}/udp"));
+    let create = ["service", "create", "-d", "-q", "--name", "web", "--network", "net", "--replicas", "2"];
+    nodes
+        .docker(0, &[&create[..], &["-p", &tcp, "-p", &udp], &NAMED, &["--no-resolve-image", IMAGE]].concat())
+        .unwrap();
     patiently(&nodes, "both tasks run", |nodes| Ok(nodes.running(0, "web")?.len() == 2));
     // Clients come by the card, and half of them are led through the VPN.
     nodes.until("both tasks are reached", |nodes| Ok(is_served(nodes, &[0, 1], PORT, &names(2)))).unwrap();
@@ -46,7 +50,30 @@ fn nodes_that_a_vpn_joins_serve_and_talk() {
         let said = nodes.docker(node, &["exec", &id, "/bin/sh", "-c", talk]).unwrap();
         assert!(names(2).iter().all(|name| said.contains(&format!("\"name\":\"{name}\""))), "{said}");
     }
+    assert_no_tunnel_bypasses_the_vpn(&nodes, two, one);
     // In this order: connections that nobody ends any more would keep a node's namespace for a minute.
     drop(nodes);
     drop(vpn);
+}
+
+/// The second node, whose address is `own`, loses the VPN's route and then that address. The router listens at the address of its `peer`.
+fn assert_no_tunnel_bypasses_the_vpn(nodes: &Nodes, own: Ipv4Addr, peer: Ipv4Addr) {
+    let (host, router) = (&nodes.nodes[1].host, &nodes.bed.outside);
+    router.ip(&[format!("addr add {peer}/32 dev lo")]).unwrap();
+    router.sysctl("net/ipv4/conf/all/rp_filter", "0").unwrap();
+    let listener = router.enter(|| UdpSocket::bind((peer, VXLAN_PORT))).unwrap().unwrap();
+    listener.set_nonblocking(true).unwrap();
+    // Each socket is a new flow, and some go to the task of the first node.
+    let send = || {
+        let client = nodes.bed.clients[0].ns.enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
+        anyhow::Ok(client.send_to(b"secret", (host.ip4, PORT))?)
+    };
+    for loss in [format!("route flush dev {DEVICE}"), format!("addr del {own}/24 dev {DEVICE}")] {
+        host.ns.ip(std::slice::from_ref(&loss)).unwrap();
+        let before = drops(nodes, 1, "NoNeighbour");
+        nodes.until_safe(&loss, |nodes| send().map(|_| drops(nodes, 1, "NoNeighbour") > before + 2)).unwrap();
+        assert_eq!(listener.recv(&mut [0; 1500]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock), "{loss}");
+    }
+    host.ns.ip(&[format!("addr add {own}/24 dev {DEVICE}")]).unwrap();
+    patiently(nodes, "both tasks are reached again", |nodes| Ok(is_served(nodes, &[0, 1], PORT, &names(2))));
 }

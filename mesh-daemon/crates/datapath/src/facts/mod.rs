@@ -107,6 +107,8 @@ pub struct Facts {
     pub forwards: bool,
     /// Whether the first uplink segments TCP only outside a tunnel. It is asked only with [`super::desired::LocalNode::tunnel_tso`].
     pub lacks_tunnel_tso: bool,
+    /// Whether the data path address is on a layer-3 device, such as a VPN's, or was when the node last had it.
+    pub is_on_vpn: bool,
     /// Addresses that the node had a moment ago.
     pub lost_addresses: BTreeSet<IpAddr>,
     /// UDP ports that VXLAN devices of others listen on.
@@ -150,6 +152,16 @@ impl Facts {
             .range((ip, 0)..=(ip, u32::MAX))
             .map(|(_, ifindex)| *ifindex)
             .chain(self.addresses.get(&ip).copied())
+    }
+
+    /// Whether a tunnel to `vtep` by this interface would bypass the node's VPN. When the VPN's route is gone, the default route would
+    /// carry the tunnel in clear text.
+    pub(super) fn bypasses_vpn(&self, vtep: IpAddr, ifindex: u32) -> bool {
+        self.is_on_vpn && !self.is_l3(ifindex) && !self.routes.keys().any(|to| to.prefix > 0 && to.contains(vtep))
+    }
+
+    fn is_l3(&self, ifindex: u32) -> bool {
+        self.interfaces.values().any(|interface| interface.ifindex == ifindex && interface.is_l3)
     }
 
     /// Adds the entries that only the previous dump has: an interrupted dump may lack any entry (`NLM_F_DUMP_INTR`).
@@ -221,6 +233,8 @@ pub struct Observer {
     hops: BTreeMap<(Option<IpAddr>, IpAddr), Option<Hop>>,
     /// When each address was last seen.
     seen: BTreeMap<IpAddr, Instant>,
+    /// [`Facts::is_on_vpn`], which outlasts the VPN's device.
+    is_on_vpn: bool,
 }
 
 /// The next hop of a route.
@@ -249,6 +263,7 @@ impl Observer {
             listed: (Facts::default(), Instant::now()),
             hops: BTreeMap::new(),
             seen: BTreeMap::new(),
+            is_on_vpn: false,
         })
     }
 
@@ -272,6 +287,10 @@ impl Observer {
         // Whether it is the holder or not, a node serves a floating address as one of that link.
         let link_of = |ip: &IpAddr| Some((*ip, facts.host_addresses.subnet_of(*ip)?.1));
         facts.holders.extend(desired.node.floating.iter().filter_map(link_of));
+        if let Some(vtep) = source(desired, &facts) {
+            self.is_on_vpn = facts.interfaces_with(vtep).all(|ifindex| facts.is_l3(ifindex));
+        }
+        facts.is_on_vpn = self.is_on_vpn;
         facts.paths = self.paths(desired, &facts).await?;
         let hop = |member: &Member| self.hops.get(&(source(desired, &facts), member.vtep)).copied().flatten();
         facts.tunnel_links = desired.nodes.iter().filter_map(hop).map(|hop| hop.ifindex).collect();
@@ -352,6 +371,9 @@ impl Observer {
             if source.is_l3 {
                 // An L3 device needs no neighbour entry.
                 paths.extend([path(Mac::ZERO)]);
+                continue;
+            }
+            if facts.bypasses_vpn(member.vtep, ifindex) {
                 continue;
             }
             let neighbour = neighbours.get(&(ifindex, address));
@@ -517,6 +539,26 @@ fn mac_of(bytes: &[u8]) -> Option<Mac> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_default_route_of_a_card_bypasses_a_vpn() {
+        const CARD: u32 = 2;
+        const VPN: u32 = 3;
+        let interface =
+            |ifindex| Interface { ifindex, mac: Mac::ZERO, mtu: 1500, xdp_program: None, is_l3: ifindex == VPN };
+        let route = |to: &str| (to.parse().unwrap(), EgressRoute::default());
+        let mut facts = Facts {
+            interfaces: [("eth0".to_owned(), interface(CARD)), ("wg0".to_owned(), interface(VPN))].into(),
+            routes: [route("0.0.0.0/0"), route("192.168.1.0/24")].into(),
+            is_on_vpn: true,
+            ..Facts::default()
+        };
+        let (remote, on_lan) = ([10, 62, 0, 2].into(), [192, 168, 1, 5].into());
+        assert!(facts.bypasses_vpn(remote, CARD));
+        assert!(!facts.bypasses_vpn(remote, VPN) && !facts.bypasses_vpn(on_lan, CARD));
+        facts.is_on_vpn = false;
+        assert!(!facts.bypasses_vpn(remote, CARD));
+    }
 
     #[test]
     fn a_listing_that_a_change_has_cut_short_loses_nothing_and_brings_what_is_new() {

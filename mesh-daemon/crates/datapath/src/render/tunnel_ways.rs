@@ -27,6 +27,7 @@ pub(super) fn render(desired: &Desired, facts: &Facts, tables: &mut Tables) {
         if outward.is_some_and(|ifindex| !ways.contains(&ifindex)) {
             ways.clear();
         }
+        ways.retain(|ifindex| !facts.bypasses_vpn(member.vtep, *ifindex));
         let others = ways.into_iter().chain(spare.iter().copied()).filter(|ifindex| Some(*ifindex) != outward);
         let key = |ifindex| AclKey::new(AclKey::TUNNELS | ifindex, Subnet::host(member.vtep).to_prefix());
         tables.acl.extend(others.map(|ifindex| (key(ifindex), 1)));
