@@ -40,6 +40,7 @@ pub use self::startup::port_holder;
 use self::startup::runtime::now;
 use self::swarm::Node;
 use crate::api::{self, Api, AuditLog, Error};
+use crate::datapath::gate::HostFirewall;
 use crate::model::clock::Clock;
 pub use crate::model::resources::GenericResource;
 use crate::node::startup::{covered_root, preflight, runtime};
@@ -145,7 +146,12 @@ async fn open_context(config: &Config, paths: Paths) -> Result<Arc<NodeContext>,
         engine,
         docker_socket: config.runtime.docker_host.trim_start_matches("unix://").into(),
         stores: watch::Sender::new(None),
-        floating: agent::FloatingConfig { hook: config.address_hook.clone(), restart_grace: config.restart_grace },
+        floating: agent::FloatingConfig {
+            hook: config.address_hook.clone(),
+            restart_grace: config.restart_grace,
+            read_firewall: (config.datapath.attach.host_firewall == HostFirewall::Apply)
+                .then_some(api::shut_ports as _),
+        },
         drain_delay: config.drain_delay,
         draining: watch::Sender::new(false),
         seal_after: watch::Sender::new(tokio::time::Instant::now()),

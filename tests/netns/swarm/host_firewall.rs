@@ -4,11 +4,12 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use harness::clients::{ask, datagrams};
+use harness::floating::FLOATING;
 use harness::nodes::{NodeOptions, Nodes};
 use harness::ufw::Ufw;
 use harness::{Netns, Testbed, Transport, servers};
 
-use super::floating::{attempt, meshctl, until_said};
+use super::floating::{self, attempt, meshctl, until_said};
 use super::slots::docker;
 use super::{IMAGE, TARGET, plan, swarm, swarm_on, turn};
 use crate::path::clients::LongConnection;
@@ -209,6 +210,18 @@ fn a_task_is_a_stranger_to_its_host_unless_the_node_ignores_its_firewall() {
     firewalls[0].run(&format!("allow in on mesh-tasks to any port {OWN}")).unwrap();
     assert_eq!(reaches_host(0), [true; 4]);
     assert_eq!(answers(&nodes.bed.clients[0].ns, &[nodes.nodes[0].host.ip4.into()], OWN), [false; 2]);
+}
+
+#[test]
+fn a_floating_address_leaves_a_node_whose_firewall_closes_its_port() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    floating::publish(&nodes);
+    nodes.move_address(FLOATING, 1).unwrap();
+    let _closed = Ufw::enable(&nodes.bed, &nodes.nodes[1].host, &SWARM_PORTS).unwrap();
+    nodes.until("the open node holds it", |nodes| Ok(nodes.having(FLOATING)? == [0])).unwrap();
+    floating::until_answers(&nodes, FLOATING);
+    until_said(&nodes, 0, "doctor", "firewall closes port 8080/tcp, which other nodes would serve");
 }
 
 #[test]

@@ -70,6 +70,12 @@ fn judge(
         let fix = format!("run all services with ports in host mode on one node, or set mesh.port.{port}.bind");
         Finding::warning(CHECK, format!("port {port} is closed at {address}: only other nodes have its task"), fix)
     }));
+    findings.extend(status.firewalled_ports.iter().map(|port| {
+        let found = format!("this node's firewall closes port {port}/tcp, which other nodes would serve at {address}");
+        let fix =
+            format!("allow it, as with `ufw allow {port}/tcp`, or keep it off the address with mesh.port.{port}.bind");
+        Finding::warning(CHECK, found, fix)
+    }));
     findings.push(match (status.holders.as_slice(), answer) {
         ([], _) => {
             let fix = "it needs an eligible node that is up, and that hears another node or its gateway";

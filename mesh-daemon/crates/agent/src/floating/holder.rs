@@ -61,7 +61,7 @@ fn weakness(offer: Offer, fitness: Fitness) -> Option<&'static str> {
         (fitness.is_reluctant, "it is not active, has lost the managers, or has a fault in its data path"),
         (offer.is_reluctant, "its hook keeps failing"),
         (fitness.lacks_port, "it reaches no task behind a published port"),
-        (offer.lacks_port, "another node has ports in host mode or tunnels that it lacks"),
+        (offer.lacks_port, "another node has open ports or tunnels that it lacks"),
     ];
     all.into_iter().find_map(|(applies, reason)| (offer.holds && applies).then_some(reason))
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use mesh_base::cidr::Cidr;
 use mesh_model::assignment::Assignments;
 use mesh_model::id::TaskId;
+use mesh_model::meta::Labels;
 use mesh_model::service::{Port, PublishMode, port_label};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
@@ -80,13 +81,20 @@ impl Provided {
 
 /// This node's tasks of services with a port in host mode that no `bind` keeps off the floating addresses.
 pub(crate) fn tasks_with_ports(assignments: &Assignments) -> impl Iterator<Item = &Task> {
-    let floating: BTreeSet<_> = assignments.members.values().flat_map(|member| &member.floating).collect();
+    let answers = answers_at_floating(assignments);
     assignments.tasks.values().map(|assigned| &assigned.task).filter(move |task| {
-        let labels = task.service_id.and_then(|id| assignments.services.get(&id)).map(|it| &it.labels);
-        let is_floating = |part: &str| floating.iter().any(|it: &&Cidr| part.trim().parse() == Ok(it.address));
-        let bind = |port: &Port| labels?.get(&port_label(port.published_port, "bind"));
-        labels.is_some() && host_ports(task).any(|port| bind(port).is_none_or(|it| it.split(',').any(is_floating)))
+        let service = task.service_id.and_then(|id| assignments.services.get(&id));
+        service.is_some_and(|service| host_ports(task).any(|port| answers(&service.labels, port)))
     })
+}
+
+/// Tells by a service's labels whether its port answers at a floating address.
+pub(super) fn answers_at_floating(assignments: &Assignments) -> impl Fn(&Labels, &Port) -> bool {
+    let floating: BTreeSet<_> = assignments.members.values().flat_map(|member| &member.floating).collect();
+    move |labels, port| {
+        let is_floating = |part: &str| floating.iter().any(|it: &&Cidr| part.trim().parse() == Ok(it.address));
+        labels.get(&port_label(port.published_port, "bind")).is_none_or(|bind| bind.split(',').any(is_floating))
+    }
 }
 
 fn is_wanted(task: &Task) -> bool {

@@ -5,6 +5,7 @@
 
 mod defence;
 mod election;
+mod firewall;
 mod holder;
 mod hook;
 mod host_ports;
@@ -33,6 +34,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::election::{Candidate, Decision, decide};
+use self::firewall::{Firewall, ReadFirewall};
 use self::holder::{Holder, Situation};
 use self::host_ports::{HostPorts, Losses, Provided};
 pub(crate) use self::host_ports::{host_ports, serves, tasks_with_ports};
@@ -65,6 +67,8 @@ pub struct FloatingConfig {
     pub hook: Option<PathBuf>,
     /// How long an address stays here without a daemon.
     pub restart_grace: Duration,
+    /// None if the host's firewall does not apply to published ports.
+    pub read_firewall: Option<ReadFirewall>,
 }
 
 /// What the assignments say.
@@ -77,6 +81,8 @@ pub(super) struct Eligibility {
     is_irreplaceable: bool,
     host_ports: HostPorts,
     provided: Provided,
+    /// See [`firewall::tcp_ports`]; empty unless this node is eligible.
+    tcp_ports: BTreeSet<u16>,
     /// Empty without floating addresses.
     services: Arc<Services>,
 }
@@ -94,7 +100,9 @@ impl Eligibility {
         let host_ports = HostPorts::of(assignments, &gossip_state.stopped);
         let is_drained = assignments.members.get(&own).is_some_and(|member| member.is_drained);
         let is_irreplaceable = !nodes.is_empty() && staleness::is_irreplaceable(assignments, own);
+        let is_eligible = nodes.values().any(|eligible| eligible.contains(&own));
         Self {
+            tcp_ports: if is_eligible { firewall::tcp_ports(assignments) } else { BTreeSet::new() },
             nodes,
             is_drained,
             is_irreplaceable,
@@ -122,7 +130,16 @@ pub(super) struct Floating {
 
 impl Floating {
     /// Runs until it is dropped, and leaves the addresses in place for the next daemon.
-    pub(super) async fn run(mut self) -> io::Result<()> {
+    pub(super) async fn run(self) -> io::Result<()> {
+        let (found, firewall) = watch::channel(Firewall::default());
+        let reading = firewall::follow(self.config.read_firewall, self.eligibility.clone(), found);
+        tokio::select! {
+            never = reading => match never {},
+            ended = self.follow(firewall) => ended,
+        }
+    }
+
+    async fn follow(mut self, firewall: watch::Receiver<Firewall>) -> io::Result<()> {
         let (mut members, mut view, mut holders) = (self.gossip.members(), View::default(), BTreeMap::new());
         let (mut active_since, mut losses, mut is_starting) = (None, Losses::default(), false);
         let mut staleness = Staleness::default();
@@ -142,9 +159,10 @@ impl Floating {
                     staleness.follow(is_unmanaged && view.has_managed_node() && !eligibility.is_irreplaceable);
                 let own =
                     Fitness { is_reluctant: !is_active || is_stale, is_starting, lacks_port, ..Fitness::default() };
-                let offers = self.reconcile(eligibility, own, &mut view, &mut holders).await?;
+                let firewall = firewall.borrow().clone();
+                let offers = self.reconcile(eligibility, &firewall, own, &mut view, &mut holders).await?;
                 let grace = self.config.restart_grace.as_secs().try_into().unwrap_or(u8::MAX);
-                self.broadcaster.put_offers(offers, &eligibility.provided.served, grace, is_unmanaged);
+                self.broadcaster.put_offers(offers, &eligibility.provided.served, firewall.mask(), grace, is_unmanaged);
             }
             let is_used = is_starting || eligibility.is_some_and(|it| !it.nodes.is_empty());
             tokio::time::sleep(MIN_PAUSE).await;
@@ -161,6 +179,7 @@ impl Floating {
     async fn reconcile(
         &self,
         eligibility: &Eligibility,
+        firewall: &Firewall,
         fitness: Fitness,
         view: &mut View,
         holders: &mut BTreeMap<IpAddr, Holder>,
@@ -176,8 +195,9 @@ impl Floating {
             (&eligibility.provided, self.snapshot.tunnels.read().own == TunnelState::Isolated);
         let is_better = |other: &NodeReport| {
             let ports = other.host_ports();
-            provided.is_exceeded_by(&ports)
-                || is_isolated && other.tunnels == TunnelState::Sound && provided.served.is_subset(&ports)
+            let has_tunnels = is_isolated && other.tunnels == TunnelState::Sound;
+            let has_open_port = other.tunnels != TunnelState::Isolated && firewall.is_exceeded_by(other.open_ports);
+            provided.is_exceeded_by(&ports) || (has_tunnels || has_open_port) && provided.served.is_subset(&ports)
         };
         let (mut offers, mut statuses) = (Vec::new(), Vec::new());
         for (cidr, nodes) in &eligibility.nodes {
@@ -190,6 +210,7 @@ impl Floating {
                 is_leaving: false,
                 closed_ports: &BTreeSet::from_iter(view.fit(&others).flat_map(NodeReport::host_ports))
                     - &provided.assigned,
+                firewalled_ports: view.fit(&others).flat_map(|other| firewall.missed(other.open_ports)).collect(),
                 link: None,
                 obstacle: None,
                 hook_failure: None,

@@ -29,6 +29,8 @@ pub struct AddressStatus {
     pub is_leaving: bool,
     /// Ports in host mode that other candidates serve, and this node does not.
     pub closed_ports: std::collections::BTreeSet<u16>,
+    /// Published ports that this node's firewall closes, and that of another candidate does not.
+    pub firewalled_ports: std::collections::BTreeSet<u16>,
     /// This node's interface for the address, if the node is eligible and has one.
     pub link: Option<Link>,
     /// Why this node cannot hold the address although it is eligible.

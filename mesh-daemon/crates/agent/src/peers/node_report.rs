@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 /// Stopped tasks that fit into a report. A node with more reports that it is draining.
-const MAX_STOPPED: usize = 35;
+const MAX_STOPPED: usize = 33;
 /// Services with ports in host mode that fit into a report. Those with higher ports move no address.
 const MAX_HOST_PORTS: usize = 6;
 /// How long a stopped task stays in the report after this node's assignments have dropped it. When a manager returns, its
@@ -51,6 +51,8 @@ pub(crate) struct NodeReport {
     sick: u8,
     /// Always set, except by version 0.4.
     pub(crate) substitutes: bool,
+    /// A mask of the published ports that the node's firewall leaves open, if it is eligible for a floating address.
+    pub(crate) open_ports: u64,
 }
 
 /// What a node says of its [tunnels](super::tunnels).
@@ -183,10 +185,18 @@ impl Broadcaster {
         });
     }
 
-    pub(crate) fn put_offers(&self, offers: Vec<Offer>, host_ports: &BTreeSet<u16>, grace: u8, is_unmanaged: bool) {
+    pub(crate) fn put_offers(
+        &self,
+        offers: Vec<Offer>,
+        host_ports: &BTreeSet<u16>,
+        open_ports: u64,
+        grace: u8,
+        is_unmanaged: bool,
+    ) {
         self.change(|parts| {
             let listed = host_ports.iter().take(if offers.is_empty() { 0 } else { MAX_HOST_PORTS });
             parts.next.host_ports = listed.map(|port| port.to_be_bytes()).collect();
+            parts.next.open_ports = open_ports;
             parts.next.is_unmanaged = is_unmanaged && !offers.is_empty();
             (parts.next.offers, parts.next.grace) = (offers, grace);
             parts.has_offers = true;
@@ -215,6 +225,7 @@ fn the_longest_report_fits_into_the_metadata() {
         offers: vec![offer; mesh_model::floating::MAX_ADDRESSES],
         stopped: vec![[0xff; 4]; MAX_STOPPED],
         host_ports: vec![[0xff; 2]; MAX_HOST_PORTS],
+        open_ports: u64::MAX,
         ..NodeReport::default()
     };
     assert!(postcard::to_allocvec(&report).unwrap().len() <= gossip::MAX_METADATA);
@@ -224,8 +235,8 @@ fn the_longest_report_fits_into_the_metadata() {
 fn a_report_of_an_older_or_newer_version_is_read() {
     let report =
         NodeReport { generation: 7, grace: 60, is_draining: true, is_unmanaged: true, ..NodeReport::default() };
-    assert_eq!(postcard::to_allocvec(&report).unwrap(), [7, 60, 0, 1, 0, 1, 0, 0, 0, 0, 0, 0]);
-    assert_eq!(NodeReport::decode(&[7, 60, 0, 1, 0, 1, 0, 0, 0, 0, 0, 0, 9, 9]), Some(report.clone()));
+    assert_eq!(postcard::to_allocvec(&report).unwrap(), [7, 60, 0, 1, 0, 1, 0, 0, 0, 0, 0, 0, 0]);
+    assert_eq!(NodeReport::decode(&[7, 60, 0, 1, 0, 1, 0, 0, 0, 0, 0, 0, 0, 9, 9]), Some(report.clone()));
     assert_eq!(NodeReport::decode(&[7, 60, 0, 1]), Some(NodeReport { is_unmanaged: false, ..report }));
     assert_eq!(NodeReport::decode(&[]), None);
 }

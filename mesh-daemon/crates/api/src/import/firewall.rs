@@ -1,5 +1,5 @@
 //! Reads the host's firewall for ports that no client has tried yet: an import takes them from Docker, an upgrade from a version that
-//! bypassed it, and a first site opens them.
+//! bypassed it, a first site opens them, and a floating address may come to them.
 //!
 //! Docker's clients pass the chains for forwarded packets, and mesh's those for the host's own. A rule that is not understood may drop.
 

@@ -113,7 +113,7 @@ pub(super) struct Fitness {
     pub(super) is_reluctant: bool,
     /// See [`Offer::lacks_port`].
     pub(super) lacks_port: bool,
-    /// Whether another candidate has ports in host mode or tunnels that this one lacks.
+    /// Whether another candidate has ports in host mode, ports that its firewall opens, or tunnels that this one lacks.
     pub(super) is_surpassed: bool,
     /// Whether the node has just become active, and its ports in host mode may not answer yet.
     pub(super) is_starting: bool,
