@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use harness::replicas;
+use harness::ufw::Ufw;
 
 use super::super::browser::{Browser, Server};
 use super::super::{IMAGE, turn};
@@ -27,6 +28,16 @@ fn no_request_is_lost_in_an_update_of_a_program_that_exits_at_once() {
     deploy("fourth", "replicas: 1, update_config: {monitor: 1s}");
     web.run("service update --force --update-monitor 1s mesh-https").unwrap();
     assert_eq!(Vec::from_iter(clients.end().unwrap().into_keys()), ["first", "fourth", "second", "third"]);
+}
+
+#[test]
+fn an_update_fails_if_every_firewall_has_closed_the_site_since() {
+    let _turn = turn();
+    let Some(web) = Web::start(1) else { return };
+    web.deploy("shop", "--site 200 --name first", LABEL).unwrap();
+    let _closed = Ufw::enable(&web.nodes.bed, &web.nodes.nodes[0].host, &["22/tcp"]).unwrap();
+    let verdict = web.deploy("shop", "--site 200 --name second", LABEL).unwrap_err();
+    assert_has(&verdict, &["the firewall of every host closes port 443"]);
 }
 
 #[test]

@@ -44,8 +44,8 @@ impl Duty for Supervision {
         Wake { at_change: |kind| matches!(kind, Kind::Service | Kind::Certificate), after: RECHECK_INTERVAL };
 
     async fn pass(&mut self, term: &Term) -> Result<Next, Error> {
-        let (view, begun) = (&term.store.view(), Instant::now());
-        let is_due = |service: &&Arc<Service>| self.is_unsettled(view, service) || is_on_trial(service);
+        let (view, begun, now) = (&term.store.view(), Instant::now(), term.clock.now());
+        let is_due = |service: &&Arc<Service>| self.is_unsettled(view, service, now) || is_on_trial(service);
         let due = Vec::from_iter(view.services().by_key(Key::Site).filter(is_due));
         if due.is_empty() {
             return Ok(Next::Wait);
@@ -53,8 +53,9 @@ impl Duty for Supervision {
         let mut question =
             ProxyQuestion { services: Some(due.iter().map(|it| it.id).collect()), reads_firewall: false };
         let mut reports = term.nodes.proxy_reports(view, &question).await;
-        let is_decided =
-            |service: &&Arc<Service>| self.is_unsettled(view, service) && status(view, service, &reports).is_some();
+        let is_decided = |service: &&Arc<Service>| {
+            self.is_unsettled(view, service, now) && status(view, service, &reports).is_some()
+        };
         question.reads_firewall = due.iter().any(is_decided);
         if question.reads_firewall {
             reports = term.nodes.proxy_reports(view, &question).await;
@@ -77,10 +78,14 @@ impl Duty for Supervision {
 }
 
 impl Supervision {
-    fn is_unsettled(&self, view: &Tables, service: &Service) -> bool {
+    fn is_unsettled(&self, view: &Tables, service: &Service, now: Timestamp) -> bool {
         let is_older = |interval| self.checked_at.is_none_or(|at| at.elapsed() >= interval);
+        // The verdict on an update needs the firewalls as they are now.
+        let begun = service.update_status.as_ref().filter(|_| is_on_trial(service)).and_then(|it| it.started_at);
+        let update_age = begun.and_then(|at| Duration::try_from(now.duration_since(at)).ok());
         service.site_status.as_ref().is_none_or(|status| {
             status.fingerprint != site_fingerprint(view, service)
+                || update_age.is_some_and(is_older)
                 || status.fault.is_some() && is_older(RECHECK_INTERVAL)
                 || !status.closed_at.is_empty() && is_older(SLOW_RECHECK_INTERVAL)
         })
