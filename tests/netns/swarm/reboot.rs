@@ -33,7 +33,13 @@ fn a_planned_reboot_fails_no_request() {
     assert_eq!(here(&nodes).unwrap(), 0);
     // What is left of a container goes a moment after its processes.
     nodes.until("nothing of them is left", |nodes| Ok(nodes.nodes[OFF].spaces()?.is_empty())).unwrap();
-    nodes.nodes[OFF].meshctl(&["node", "drain", "--undo"]).unwrap();
+    // It cannot undo the drain of a manager.
+    let undo = |nodes: &Nodes| nodes.nodes[OFF].meshctl(&["node", "drain", "--undo"]);
+    nodes.docker(0, &["node", "update", "--availability", "drain", &off]).unwrap();
+    let names_remedy = |error: anyhow::Error| format!("{error:#}").contains(&format!("node drain --undo {off}"));
+    nodes.until_safe("the undo fails", |nodes| Ok(undo(nodes).is_err_and(names_remedy))).unwrap();
+    nodes.nodes[0].meshctl(&["node", "drain", "--undo", &off]).unwrap();
+    nodes.until("the undo succeeds", |nodes| undo(nodes).map(|_| true)).unwrap();
     nodes.docker(0, &["service", "scale", "-d", "web=8"]).unwrap();
     nodes.until("it takes tasks again", |nodes| Ok(here(nodes)? == 2)).unwrap();
     nodes.docker(0, &["service", "scale", "-d", "web=6"]).unwrap();

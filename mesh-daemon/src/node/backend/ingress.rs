@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::ApiBackend;
 use crate::agent::AddressStatus;
 use crate::api::{self, LocalNodeState, LocalState as _, types};
+use crate::model::assignment::PeerNode;
 use crate::model::id::NodeId;
 
 /// The time in which a node that a script has just made active says that it would take an address.
@@ -30,6 +31,17 @@ impl ApiBackend {
         let own = self.local().node_id?;
         let mut all = self.context.snapshot.addresses().into_iter();
         all.find(|it| it.holders.iter().any(|holder| holder.node == own)).map(|it| it.address.address)
+    }
+
+    /// Fails if the managers have drained this node, which the end of its own drain does not undo.
+    pub(super) fn check_active(&self) -> Result<(), api::Error> {
+        let own = self.local().node_id;
+        let drained = self.context.snapshot.members().into_iter().find(|it| Some(it.id) == own && it.is_drained);
+        drained.map_or(Ok(()), |PeerNode { hostname, .. }| {
+            Err(api::Error::precondition(format!(
+                "this node's availability is still drain: run `meshctl node drain --undo {hostname}` on a manager"
+            )))
+        })
     }
 }
 

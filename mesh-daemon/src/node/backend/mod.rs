@@ -173,7 +173,7 @@ impl api::Membership for ApiBackend {
                 .send_replace(forced.map(|it| tokio::time::Instant::now() + it.timeout * 3 / 4));
             let Some(api::DrainRequest { timeout, is_forced }) = request else {
                 self.context.leaving.send_replace(false);
-                return Ok(Vec::new());
+                return self.check_active().map(|()| Vec::new());
             };
             tracing::info!("draining this node until the daemon restarts");
             let end = tokio::time::Instant::now() + timeout;
