@@ -4,8 +4,9 @@
 set -eEuo pipefail
 exec 2>&1
 
+# It prints to stderr, because a command substitution that fails would keep the word.
 tell() {
-    printf '\4%s\n' "$1"
+    printf '\4%s\n' "$1" >&2
     sleep infinity
 }
 why() {
@@ -107,7 +108,8 @@ reboot)
     volume=/var/lib/mesh/containers/volumes/kept/_data
     mkdir --parents "$volume" /var/lib/mesh/backups/kept
     echo row >"$volume/table"
-    bound=/var/lib/mesh/containers/mounts/kept
+    # The daemon's own clean-up would unmount it in one of its directories.
+    bound=/var/lib/mesh/containers/left/kept
     mkdir --parents "$bound"
     mount --bind "$volume" "$bound"
     dpkg --purge mesh | tee /package/said
