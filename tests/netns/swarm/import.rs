@@ -232,6 +232,8 @@ fn an_import_refuses_before_it_stops_anything_and_gives_a_failing_group_back() {
     swarm.until("mesh has no container", is_gone).unwrap();
     let pruned = swarm.nodes.docker(0, &["volume", "prune", "-f"]).unwrap();
     assert!(pruned.contains("more") && !pruned.contains("log"), "{pruned}");
+    let refused = swarm.nodes.docker(0, &["volume", "rm", "log"]).unwrap_err();
+    assert!(format!("{refused:#}").contains("import swarm --finish"), "{refused:#}");
     mesh(&swarm, &format!("service create -d --replicas 0 --name web2 -p 80:80 {IMAGE}"));
     assert_refused(&swarm, "--undo --yes", &["service web2 is not Docker's, and has port 80/tcp"]);
     mesh(&swarm, "service rm web2");
@@ -257,6 +259,37 @@ fn an_undo_waits_for_the_writer_that_docker_still_stops() {
     command.wait(PATIENCE).unwrap();
     swarm.until_converged().unwrap();
     assert_one_writer(&swarm);
+}
+
+#[test]
+fn an_undo_names_what_it_would_drop_and_outlasts_the_removal_of_a_service() {
+    let _turns = turns::<1>();
+    let swarm = DockerSwarm::start(2, 1).unwrap();
+    let script = "'[ ! -e /witness/break ] && date >>/data/log && exec sleep 9999'";
+    let options = "--stop-grace-period 0s --update-monitor 1s --mount src=log,dst=/data";
+    let witness = witness(&swarm);
+    swarm
+        .docker(0, &format!("{CREATE} --name web {options} {witness},ro --entrypoint sh {IMAGE} -c {script}"))
+        .unwrap();
+    swarm.until_converged().unwrap();
+    import(&swarm, "--yes");
+
+    mesh(&swarm, "service update --label-add mesh.volumes=move --env-add MODE=new --replicas 2 web");
+    mesh(&swarm, "service update --label-rm mesh.volumes web");
+    assert_refused(&swarm, "--undo --yes", &["web.2 has files on node", "service scale web=1"]);
+    mesh(&swarm, "service scale web=1");
+
+    fs::write(swarm.witness.join("break"), "").unwrap();
+    let mut command = swarm.import("--undo --yes").unwrap().spawn().unwrap();
+    command.wait_line("Service web returns to the environment", PATIENCE).unwrap();
+    let has_failed = || Ok(swarm.docker(0, "service ps --no-trunc web")?.contains("non-zero exit (1)"));
+    swarm.until("Docker's task fails", has_failed).unwrap();
+    swarm.docker(0, "service rm web").unwrap();
+    let output = command.wait(Duration::from_mins(1)).unwrap();
+    assert!(output.status.success(), "{output}");
+    for engine in &swarm.engines {
+        assert!(!engine.root().join("volumes/log/_data").is_symlink());
+    }
 }
 
 /// As when the task of an interrupted import is still under way.

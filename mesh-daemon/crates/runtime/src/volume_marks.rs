@@ -60,10 +60,16 @@ pub fn is_generated(name: &str) -> bool {
     name.len() == GENERATED_NAME_LEN && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// The file that keeps a prune from a volume while an import can be undone.
+/// The file that keeps a volume from being removed while an import can be undone.
 #[must_use]
 pub fn hold(data: &Path) -> PathBuf {
     data.with_file_name("mesh-import")
+}
+
+/// The [hold] on a volume that an undo of an import would give back to Docker.
+pub async fn find_hold(runtime: &Runtime, volume: &str) -> Option<PathBuf> {
+    let (data, _) = runtime.find_volume(volume).await.ok()??;
+    Some(hold(&data)).filter(|file| file.exists())
 }
 
 /// Whether a prune leaves a volume alone: an import holds it, it is a standby copy, a move has brought files with which no container has started yet, or it says

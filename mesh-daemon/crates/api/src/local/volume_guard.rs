@@ -13,6 +13,14 @@ pub(crate) async fn check_removal(api: &ApiContext, name: &str) -> Result<(), Er
     if api.runtime().find_volume(name).await.is_ok_and(|found| found.is_none()) {
         return Ok(());
     }
+    if let Some(hold) = volume_marks::find_hold(&api.runtime(), name).await {
+        let message = format!(
+            "remove {name}: an undo of the import would give this volume back to Docker: run `meshctl import swarm --finish` first, or \
+             delete {} if there will be no undo",
+            hold.display()
+        );
+        return Err(Error::Refused { status: StatusCode::CONFLICT, message });
+    }
     let unknown =
         |error| Error::unavailable(format!("remove {name}: no manager can tell whether a service needs it: {error}"));
     check(name, &protections(api, &[name.to_owned()]).await.map_err(unknown)?)

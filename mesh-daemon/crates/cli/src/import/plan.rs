@@ -15,7 +15,8 @@ use super::nodes::MANAGEMENT_PORT;
 use super::specs::{is_named_volume, is_per_slot, is_running, mounts, options, ports};
 use crate::client::Client;
 use crate::columns::lines;
-use crate::types::{ImportGroup, MountPoint, Service};
+use crate::digests::image_of;
+use crate::types::{ContainerSummary, ImportGroup, MountPoint, Service};
 
 #[derive(Default)]
 pub(super) struct Plan {
@@ -40,6 +41,7 @@ impl Plan {
             plan.of_spec(swarm, service, local);
             plan.of_tasks(swarm, service);
             plan.of_places(swarm, service);
+            plan.of_image(swarm, service);
         }
         for (id, host) in &swarm.hosts {
             plan.of_host(swarm, swarm.node_name(id), host);
@@ -230,6 +232,27 @@ impl Plan {
         if places.len() > 1 && !is_per_slot(service) {
             let found = format!("service {name} has no task to tell which of {} has its data", places.join(", "));
             self.doubt(name, found, "give it the constraint node.hostname==NODE");
+        }
+    }
+
+    /// On each node, mesh gives a name to one image. If a tag has moved since some tasks started, others would get the old image too.
+    fn of_image(&mut self, swarm: &Swarm, service: &Service) {
+        let (name, image) = (&service.spec.name, image_of(&service.spec.task_template));
+        let containers = || swarm.hosts.values().flat_map(|host| &host.containers);
+        // Docker shows the ID in place of a name that leads to another image.
+        let is_outdated = |it: &&ContainerSummary| it.image == it.image_id && it.image != image;
+        let Some(outdated) = containers().filter(is_outdated).find(|it| it.labels.get(SERVICE_LABEL) == Some(name))
+        else {
+            return;
+        };
+        let users = swarm.services.iter().filter(|it| image_of(&it.spec.task_template) == image);
+        let users = BTreeSet::from_iter(users.map(|it| &it.spec.name));
+        let is_user = |it: &&ContainerSummary| it.labels.get(SERVICE_LABEL).is_some_and(|it| users.contains(it));
+        if containers().filter(is_user).any(|it| it.image_id != outdated.image_id) {
+            self.refuse(
+                format!("service {name} runs a former image of the name {image}, which other tasks would get too"),
+                format!("run `docker service update --force {name}`, or give that image a name of its own"),
+            );
         }
     }
 

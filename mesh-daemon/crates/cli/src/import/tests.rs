@@ -109,7 +109,17 @@ fn each_obstacle_is_named_and_only_its_own_name_accepts_it() {
         container(swarm, json!({"Labels": {super::docker::SERVICE_LABEL: "db"}, "Ports": ports}));
         host(swarm).answer.restricted.insert("32768/tcp".into(), "-j DROP".into());
     }
-    let cases: [(Change, &str, &str); 26] = [
+    /// The service names `app:1`, and Docker shows each of its containers with this image and the ID after it.
+    fn run_images(swarm: &mut Swarm, images: &[[&str; 2]]) {
+        swarm.services[0].spec.task_template.container_spec.get_or_insert_default().image = "app:1".to_owned();
+        for [image, id] in images {
+            container(swarm, json!({"Labels": {super::docker::SERVICE_LABEL: "db"}, "Image": image, "ImageID": id}));
+        }
+    }
+    let cases: [(Change, &str, &str); 29] = [
+        (|it| run_images(it, &[["old", "old"], ["app:1", "new"]]), "", "former image of the name app:1"),
+        (|it| run_images(it, &[["old", "old"], ["old", "old"]]), "", ""),
+        (|it| run_images(it, &[["app:1", "amd64"], ["app:1", "arm64"]]), "", ""),
         (|it| it.nodes[0].spec.availability = "pause".into(), "", "node a is paused"),
         (|it| container(it, json!({"Mounts": [{"Source": "/d/volumes/data/_data/sub"}]})), "", "uses volume data"),
         (|it| host(it).info.security_options.push("name=no-new-privileges".into()), "", "no-new-privileges"),

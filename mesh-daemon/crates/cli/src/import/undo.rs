@@ -9,7 +9,7 @@ use super::specs::{constraints, is_running};
 use super::{Args, confirm, watch};
 use crate::client::Client;
 use crate::columns::{line, lines};
-use crate::types::{Import, ImportGoal, ImportGroup, ImportPhase, NodeVolumes, Service, Task, Volume};
+use crate::types::{Import, ImportGoal, ImportGroup, ImportPhase, NodeVolumes, Service, ServiceSpec, Task, Volume};
 use crate::volume::ANONYMOUS_LABEL;
 
 pub(super) fn run(mesh: &Client, docker: &Engine<'_>, stored: &Import, args: &Args) -> Result<()> {
@@ -17,13 +17,17 @@ pub(super) fn run(mesh: &Client, docker: &Engine<'_>, stored: &Import, args: &Ar
         stored.groups.iter().partition(|it| matches!(it.phase, ImportPhase::Waiting | ImportPhase::Returned));
     if stored.goal != ImportGoal::Undo {
         check(mesh, docker, &away, &args.accept)?;
+        tell_dropped_changes(mesh, &away)?;
         confirm(args, "Each group will be down for a few seconds. Give the services back to Docker?")?;
     }
     watch::submit(mesh, &Import { goal: ImportGoal::Undo, ..Import::default() })?;
+    let (services, tasks) = (docker.services()?, docker.get::<Vec<Task>>("/tasks")?);
     for group in away {
         for planned in &group.services {
-            let now = docker.get::<Service>(&format!("/services/{}", planned.spec.name))?.spec;
-            for added in constraints(&now).filter(|it| constraints(&planned.original).all(|had| had != *it)) {
+            let Some(Service { spec: now, .. }) = services.iter().find(|it| it.spec.name == planned.spec.name) else {
+                continue;
+            };
+            for added in constraints(now).filter(|it| constraints(&planned.original).all(|had| had != *it)) {
                 line(format!("Service {} has got the constraint {added}, which keeps it with its data", now.name))?;
             }
         }
@@ -32,7 +36,6 @@ pub(super) fn run(mesh: &Client, docker: &Engine<'_>, stored: &Import, args: &Ar
     let staying = Vec::from_iter(mesh.get::<Vec<Service>>("/services")?.into_iter().map(|it| it.spec.name)).join(", ");
     lines((!staying.is_empty()).then(|| format!("These stay on mesh, and cannot reach Docker's networks: {staying}")))?;
     // A group that was given back earlier may not have come up.
-    let (services, tasks) = (docker.services()?, docker.get::<Vec<Task>>("/tasks")?);
     for planned in home.iter().filter(|it| !it.failure.is_empty()).flat_map(|it| &it.services) {
         let Some(now) = services.iter().find(|it| it.spec.name == planned.spec.name) else { continue };
         let is_wanted =
@@ -64,6 +67,22 @@ fn check(mesh: &Client, docker: &Engine<'_>, away: &[&ImportGroup], accepted: &[
          need them, and add --accept {losing}"
     );
     Ok(())
+}
+
+/// Names the services whose programs get other settings than they have had under mesh.
+fn tell_dropped_changes(mesh: &Client, away: &[&ImportGroup]) -> Result<()> {
+    let settings = |spec: &ServiceSpec| {
+        let container = spec.task_template.container_spec.clone().unwrap_or_default();
+        let configs = container.configs.into_iter().map(|config| config.config_name);
+        (BTreeSet::from_iter(container.env), BTreeSet::from_iter(configs))
+    };
+    let live = mesh.get::<Vec<Service>>("/services")?;
+    let changed = away.iter().flat_map(|it| &it.services).filter(|planned| {
+        live.iter().any(|it| it.spec.name == planned.spec.name && settings(&it.spec) != settings(&planned.spec))
+    });
+    lines(
+        changed.map(|it| format!("Service {} returns to the environment and the configs of the import", it.spec.name)),
+    )
 }
 
 /// The service of the running task that has files in this volume, if it is anonymous.

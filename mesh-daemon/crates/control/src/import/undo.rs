@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::path::Path;
 
+use mesh_model::home::MAX_HOMES;
 use mesh_model::import::{Host, Import, Phase};
 use mesh_model::node::NodeState;
+use mesh_model::service::Service;
 use mesh_store::Tables;
 
 use super::plan_of;
@@ -90,6 +92,13 @@ pub(super) fn check(view: &Tables, import: &Import) -> Result<(), Error> {
                      `meshctl stack rollback` or `meshctl service rollback`"
                 ));
             }
+            if let Some((slot, node)) = stray_slot(view, live, planned) {
+                reasons.push(format!(
+                    "{name}.{slot} has files on node {node}, where Docker would not run it: copy what you need, and run `meshctl \
+                     service scale {name}={}`",
+                    planned.imported.homes.len()
+                ));
+            }
             for (slot, home) in &planned.imported.homes {
                 let slot_now = mesh_volume::Slot::of_service(live, *slot);
                 let now =
@@ -122,6 +131,17 @@ pub(super) fn check(view: &Tables, import: &Import) -> Result<(), Error> {
     )))
 }
 
+/// A replica that was added since the import, and has data on a node that [`at_homes`] rules out. Also returns that node's name.
+fn stray_slot(view: &Tables, live: &Service, planned: &ImportService) -> Option<(u64, String)> {
+    let (registry, homes) = (mesh_volume::Registry::new(view), &planned.imported.homes);
+    let mut added = (1..=live.replicas()?.min(MAX_HOMES)).filter(|number| !homes.contains_key(number));
+    added.find_map(|number| {
+        let slot = mesh_volume::Slot::of_service(live, number).filter(|slot| registry.has_data(slot))?;
+        let (node, name) = registry.home_node(&slot)?;
+        homes.values().all(|home| *home != node).then(|| (number, name.to_owned()))
+    })
+}
+
 fn change(before: &ServiceSpec, now: &ServiceSpec) -> Option<&'static str> {
     let [before, now] = [before, now].map(|spec| spec.task_template.container_spec.clone().unwrap_or_default());
     let [secrets, mounts] = [
@@ -133,6 +153,7 @@ fn change(before: &ServiceSpec, now: &ServiceSpec) -> Option<&'static str> {
     ];
     let changes = [
         ("images", before.image != now.image),
+        ("commands", (&before.command, &before.args) != (&now.command, &now.args)),
         ("secrets", secrets[0] != secrets[1]),
         ("mounts", mounts[0] != mounts[1]),
     ];

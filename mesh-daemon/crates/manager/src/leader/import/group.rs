@@ -62,8 +62,8 @@ pub(super) struct Work {
     pub(super) phase: Phase,
     plan: types::ImportGroup,
     begun: Instant,
-    /// When Docker's services got their specs, and their ids.
-    updated: Option<(Instant, Vec<String>)>,
+    /// When Docker's services got their specs, and their ids by name. A service that the user has removed is absent.
+    updated: Option<(Instant, BTreeMap<String, String>)>,
     trials: BTreeMap<ServiceId, Trial>,
 }
 
@@ -162,7 +162,7 @@ impl Work {
             if !planned.imported.has_completed && !is_job(&service.spec) && spec != service.spec {
                 docker.update(&service, &spec).await?;
             }
-            Ok(Some(service.id))
+            Ok(Some((service.spec.name, service.id)))
         }));
         let ids: Vec<_> = stream::iter(updates).buffer_unordered(MAX_IN_FLIGHT).try_collect().await?;
         self.updated = Some((Instant::now(), ids.into_iter().flatten().collect()));
@@ -170,7 +170,8 @@ impl Work {
     }
 
     async fn tasks(&mut self, docker: &Docker<'_>) -> Result<Vec<types::Task>, Refusal> {
-        let tasks = docker.tasks(self.updated.as_ref().map_or(&[], |(_, ids)| ids)).await;
+        let ids = Vec::from_iter(self.updated.iter().flat_map(|(_, ids)| ids.values().cloned()));
+        let tasks = docker.tasks(&ids).await;
         // A service may have been replaced.
         self.updated.take_if(|_| tasks.is_err());
         tasks
@@ -353,7 +354,10 @@ impl Work {
             })
             .count()
         };
-        let lacking = self.plan.services.iter().find(|planned| count(&planned.spec.name) < planned.running);
+        let exists =
+            |planned: &&ImportService| self.updated.iter().any(|(_, ids)| ids.contains_key(&planned.spec.name));
+        let lacking =
+            self.plan.services.iter().filter(exists).find(|planned| count(&planned.spec.name) < planned.running);
         if let Some(planned) = lacking
             && self.updated.as_ref().is_none_or(|(at, _)| at.elapsed() < RETURN_TIMEOUT)
         {
