@@ -62,6 +62,23 @@ fn a_pulled_tag_follows_its_registry_and_any_other_is_pushed() {
     assert_eq!(runs("pulled"), next);
 }
 
+#[test]
+fn the_dry_run_finds_a_tag_that_names_two_images_of_running_tasks() {
+    let _turns = turns::<1>();
+    let swarm = DockerSwarm::start(1, 1).unwrap();
+    for name in ["old", "new"] {
+        let archive = swarm.nodes.bed.folder(name).unwrap().join("image.tar");
+        image_with("app:1", &[name]).unwrap().write_tar(fs::File::create(&archive).unwrap()).unwrap();
+        swarm.engines[0].load(&archive).unwrap();
+        let create = format!("service create -d -q --no-resolve-image --stop-signal KILL --name {name} app:1");
+        swarm.docker(0, &create).and_then(|_| swarm.until_converged()).unwrap();
+    }
+    let plan = swarm.import("--dry-run").unwrap().attempt().unwrap();
+    assert!(!plan.status.success() && plan.stdout.contains("service old runs a former image"), "{plan}");
+    swarm.docker(0, "service update -d -q --no-resolve-image --force old").unwrap();
+    swarm.until("the remedy works", || swarm.import("--dry-run")?.run().map(|_| true)).unwrap();
+}
+
 /// No ZFS is at hand. The cgroup file system has directories, and cannot exchange them either.
 #[test]
 fn the_dry_run_finds_a_file_system_that_cannot_exchange_directories() {

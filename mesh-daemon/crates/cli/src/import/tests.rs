@@ -77,6 +77,26 @@ fn a_service_without_tasks_has_its_home_where_its_files_are_or_else_keeps_its_ma
 }
 
 #[test]
+fn a_tag_that_has_moved_is_an_obstacle_only_while_its_tasks_run_different_images() {
+    // Docker shows each container with a name, or else its ID, and with that ID.
+    for (containers, is_obstacle) in [
+        ([["old", "old"], ["app:1", "new"]], true),
+        ([["old", "old"], ["old", "old"]], false),
+        ([["app:1", "amd64"], ["app:1", "arm64"]], false),
+    ] {
+        let mut swarm = swarm("db");
+        swarm.services[0].spec.task_template.container_spec.get_or_insert_default().image = "app:1".to_owned();
+        for [image, id] in containers {
+            let fields = json!({"Labels": {super::docker::SERVICE_LABEL: "db"}, "Image": image, "ImageID": id});
+            swarm.hosts.get_mut("a").unwrap().containers.push(from_value(fields).unwrap());
+        }
+        let obstacles = Plan::new(&swarm, LOCAL, &[]).obstacles;
+        let is_named = obstacles.iter().any(|(found, _)| found.contains("a former image of the name app:1"));
+        assert_eq!(is_named, is_obstacle, "{containers:?}: {obstacles:?}");
+    }
+}
+
+#[test]
 fn each_obstacle_is_named_and_only_its_own_name_accepts_it() {
     fn host(swarm: &mut Swarm) -> &mut Host {
         swarm.hosts.get_mut("a").unwrap()
@@ -109,17 +129,7 @@ fn each_obstacle_is_named_and_only_its_own_name_accepts_it() {
         container(swarm, json!({"Labels": {super::docker::SERVICE_LABEL: "db"}, "Ports": ports}));
         host(swarm).answer.restricted.insert("32768/tcp".into(), "-j DROP".into());
     }
-    /// The service names `app:1`, and Docker shows each of its containers with this image and the ID after it.
-    fn run_images(swarm: &mut Swarm, images: &[[&str; 2]]) {
-        swarm.services[0].spec.task_template.container_spec.get_or_insert_default().image = "app:1".to_owned();
-        for [image, id] in images {
-            container(swarm, json!({"Labels": {super::docker::SERVICE_LABEL: "db"}, "Image": image, "ImageID": id}));
-        }
-    }
-    let cases: [(Change, &str, &str); 29] = [
-        (|it| run_images(it, &[["old", "old"], ["app:1", "new"]]), "", "former image of the name app:1"),
-        (|it| run_images(it, &[["old", "old"], ["old", "old"]]), "", ""),
-        (|it| run_images(it, &[["app:1", "amd64"], ["app:1", "arm64"]]), "", ""),
+    let cases: [(Change, &str, &str); 26] = [
         (|it| it.nodes[0].spec.availability = "pause".into(), "", "node a is paused"),
         (|it| container(it, json!({"Mounts": [{"Source": "/d/volumes/data/_data/sub"}]})), "", "uses volume data"),
         (|it| host(it).info.security_options.push("name=no-new-privileges".into()), "", "no-new-privileges"),
