@@ -6,9 +6,8 @@ use std::time::Duration;
 use harness::clients::Ping;
 use harness::meshd::{Cluster, Meshd, State, TaskSpec};
 use harness::{Host, Plan};
-use mesh_daemon::datapath::attach::AttachOptions;
-use mesh_daemon::datapath::reconcile::Datapath;
-use mesh_daemon::datapath::{Pins, toml_file};
+use mesh_daemon::datapath::facts::{Facts, Observer};
+use mesh_daemon::datapath::toml_file;
 
 use super::{assert_no_drops, assert_pings};
 
@@ -69,25 +68,20 @@ fn a_pass_is_due_when_the_next_hop_to_a_node_is_resolved_and_not_for_other_neigh
     set_port(1, "down");
     set_port(2, "down");
     let desired = toml_file::read(&meshd.file).unwrap();
-    let next_hops = || {
-        let rows = meshd.dump("NODES").unwrap();
-        let known = rows.iter().filter(|row| row["ifindex"] != 0);
-        Vec::from_iter(known.map(|row| row["vtep"].as_str().unwrap().parse::<IpAddr>().unwrap()))
-    };
+    let next_hops = |facts: Facts| Vec::from_iter(facts.paths.into_keys());
+    // The data path waits for this beside its periodic pass, which would hide the difference.
     let follow = async || {
-        let (pins, options) = (Pins::new(&meshd.pins), AttachOptions::default());
-        let mut datapath = Datapath::start(pins, options, || 0, &desired, std::future::pending).await.unwrap();
-        assert!(next_hops().is_empty());
+        let mut observer = Observer::open().unwrap();
+        assert!(next_hops(observer.read(&desired).await.unwrap()).is_empty());
         let other = format!("neighbour add 192.0.2.99 lladdr 02:00:00:00:00:63 dev {}", bed.nodes[0].uplink);
         meshd.ns.ip(&[other]).unwrap();
-        assert!(tokio::time::timeout(QUIET, datapath.until_pass_is_due()).await.is_err());
+        assert!(tokio::time::timeout(QUIET, observer.until_resolved()).await.is_err());
 
         set_port(1, "up");
         assert_pings(&bed.nodes[1].ns, bed.nodes[0].ip4.into(), &Ping::default());
-        tokio::time::timeout(Duration::from_secs(30), datapath.until_pass_is_due()).await.unwrap();
-        datapath.reconcile(&desired).await.unwrap();
-        assert_eq!(next_hops(), [IpAddr::from(bed.nodes[1].ip4)]);
-        assert!(tokio::time::timeout(QUIET, datapath.until_pass_is_due()).await.is_err());
+        tokio::time::timeout(Duration::from_secs(30), observer.until_resolved()).await.unwrap();
+        assert_eq!(next_hops(observer.read(&desired).await.unwrap()), [IpAddr::from(bed.nodes[1].ip4)]);
+        assert!(tokio::time::timeout(QUIET, observer.until_resolved()).await.is_err());
     };
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     meshd.ns.enter(|| runtime().block_on(follow())).unwrap();
