@@ -278,6 +278,9 @@ fn an_undo_names_what_it_would_drop_and_outlasts_the_removal_of_a_service() {
     mesh(&swarm, "service update --label-rm mesh.volumes web");
     assert_refused(&swarm, "--undo --yes", &["web.2 has files on node", "service scale web=1"]);
     mesh(&swarm, "service scale web=1");
+    swarm.nodes.docker(0, &["service", "update", "-q", "--args", "-c 'exec sleep 9999'", "web"]).unwrap();
+    assert_refused(&swarm, "--undo --yes", &["web has other commands"]);
+    swarm.nodes.docker(0, &["service", "rollback", "-q", "web"]).unwrap();
 
     fs::write(swarm.witness.join("break"), "").unwrap();
     let mut command = swarm.import("--undo --yes").unwrap().spawn().unwrap();
@@ -286,10 +289,41 @@ fn an_undo_names_what_it_would_drop_and_outlasts_the_removal_of_a_service() {
     swarm.until("Docker's task fails", has_failed).unwrap();
     swarm.docker(0, "service rm web").unwrap();
     let output = command.wait(Duration::from_mins(1)).unwrap();
-    assert!(output.status.success(), "{output}");
+    assert!(output.status.success() && output.stdout.contains("web was removed from Docker"), "{output}");
     for engine in &swarm.engines {
         assert!(!engine.root().join("volumes/log/_data").is_symlink());
     }
+}
+
+/// Swarm gives up on a task that finds no node after its service was written again.
+#[test]
+fn an_undo_starts_a_service_whose_tasks_had_to_wait_for_a_node() {
+    let _turns = turns::<1>();
+    let swarm = DockerSwarm::start(1, 1).unwrap();
+    let docker = |line: &str| swarm.docker(0, line).unwrap();
+    let until_task = |error: &str| {
+        let errors = || swarm.docker(0, "service ps --no-trunc -f desired-state=running web");
+        swarm.until(error, || Ok(errors()?.contains(error))).unwrap();
+    };
+    docker("node update --label-add zone=a node1");
+    let options = "--stop-grace-period 0s --update-monitor 1s --constraint node.labels.zone==a";
+    docker(&format!("{CREATE} --name web {options} --entrypoint sh {IMAGE} -c 'exec sleep 9999'"));
+    swarm.until_converged().unwrap();
+    import(&swarm, "--yes");
+
+    // A pipeline deploys twice to the drained node.
+    docker("service scale -d web=1");
+    until_task("not available for new tasks");
+    docker("service update -d --no-resolve-image --label-add release=2 web");
+    docker("node update --label-rm zone node1");
+
+    let command = swarm.import("--undo --yes").unwrap().spawn().unwrap();
+    until_task("constraints not satisfied");
+    docker("node update --label-add zone=a node1");
+    let output = command.wait(Duration::from_mins(1)).unwrap();
+    assert!(output.status.success(), "{output}");
+    assert_eq!(docker("service ls --format {{.Replicas}}"), "1/1");
+    assert_eq!(docker("service inspect -f {{.PreviousSpec.Mode.Replicated.Replicas}} web"), "1");
 }
 
 /// As when the task of an interrupted import is still under way.

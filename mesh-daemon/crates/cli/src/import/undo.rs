@@ -25,6 +25,7 @@ pub(super) fn run(mesh: &Client, docker: &Engine<'_>, stored: &Import, args: &Ar
     for group in away {
         for planned in &group.services {
             let Some(Service { spec: now, .. }) = services.iter().find(|it| it.spec.name == planned.spec.name) else {
+                line(format!("Service {} was removed from Docker, and runs nowhere", planned.spec.name))?;
                 continue;
             };
             for added in constraints(now).filter(|it| constraints(&planned.original).all(|had| had != *it)) {
@@ -46,7 +47,7 @@ pub(super) fn run(mesh: &Client, docker: &Engine<'_>, stored: &Import, args: &Ar
             now.spec.name
         );
     }
-    line("Docker runs all services again, with the data written under mesh")
+    line("Docker runs its services again, with the data written under mesh")
 }
 
 fn check(mesh: &Client, docker: &Engine<'_>, away: &[&ImportGroup], accepted: &[String]) -> Result<()> {

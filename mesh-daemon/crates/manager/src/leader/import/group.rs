@@ -300,7 +300,7 @@ impl Work {
     async fn is_stopping(&self, docker: &Docker<'_>) -> Result<bool, Refusal> {
         let names = self.names();
         let mut services = docker.services().await?;
-        services.retain(|service| names.contains(&service.spec.name) && service.spec == parked(service.spec.clone()));
+        services.retain(|service| names.contains(&service.spec.name) && is_parked(&service.spec));
         let tasks = docker.tasks(&Vec::from_iter(services.iter().map(|service| service.id.clone()))).await?;
         let is_own = |container: &types::ContainerSummary| {
             services.iter().any(|service| container.labels.get(SERVICE_LABEL) == Some(&service.spec.name))
@@ -308,15 +308,35 @@ impl Work {
         Ok(tasks.iter().any(may_run) || docker.containers().await?.iter().any(is_own))
     }
 
-    /// Writes each restored spec once more. Otherwise `docker service rollback` would return to the [parked] one, which has no tasks.
-    async fn forget_parking(&self, docker: &Docker<'_>) -> Result<(), Refusal> {
+    /// Stops the services again whose tasks all wait for a node, as after a pipeline's deployment. Swarm may have [given up](is_unplaced)
+    /// on those.
+    async fn park_unplaced(&self, docker: &Docker<'_>) -> Result<(), Refusal> {
+        // Only those that get their spec back afterwards.
+        let was_written = |service: &types::Service| {
+            let planned = self.plan.services.iter().find(|planned| planned.id == service.id);
+            planned.is_some_and(|planned| !planned.imported.has_completed && planned.version != service.version.index)
+        };
+        let mut services = docker.services().await?;
+        services.retain(|service| was_written(service) && !is_job(&service.spec) && !is_parked(&service.spec));
+        let tasks = docker.tasks(&Vec::from_iter(services.iter().map(|service| service.id.clone()))).await?;
+        for service in services {
+            let live = Vec::from_iter(tasks.iter().filter(|task| task.service_id == service.id && may_run(task)));
+            if !live.is_empty() && live.into_iter().all(is_unplaced) {
+                docker.update(&service, &parked(service.spec.clone())).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes each restored spec once more, unless that costs an [unplaced](is_unplaced) task. Otherwise `docker service rollback` would
+    /// return to the [parked] one, which has no tasks.
+    async fn forget_parking(&self, docker: &Docker<'_>, tasks: &[types::Task]) -> Result<(), Refusal> {
         for planned in
             self.plan.services.iter().filter(|planned| !planned.imported.has_completed && !is_job(&planned.spec))
         {
-            let was_parked = |service: &types::Service| {
-                service.previous_spec.as_ref().is_some_and(|previous| *previous == parked(previous.clone()))
-            };
-            if let Some(service) = docker.service(&planned.spec.name).await?.filter(was_parked) {
+            let Some(service) = docker.service(&planned.spec.name).await? else { continue };
+            let waits_for_node = tasks.iter().any(|task| task.service_id == service.id && is_unplaced(task));
+            if service.previous_spec.as_ref().is_some_and(is_parked) && !waits_for_node {
                 docker.update(&service, &service.spec).await?;
             }
         }
@@ -327,6 +347,7 @@ impl Work {
     async fn give_back(&mut self, docker: &Docker<'_>) -> Result<Outcome, Delay> {
         let volumes = self.plan.volumes.clone();
         if self.updated.is_none() {
+            self.park_unplaced(docker).await?;
             if self.is_stopping(docker).await? {
                 return Ok(Outcome::Stay);
             }
@@ -338,7 +359,6 @@ impl Work {
                 false => undo::at_homes(now.spec.clone(), planned, &docker.hosts),
             };
             self.update(docker, restored).await?;
-            self.forget_parking(docker).await.inspect_err(|_| self.updated = None)?;
             if self.plan.is_last {
                 docker.set_availability(|host| &host.availability).await.inspect_err(|_| self.updated = None)?;
             }
@@ -368,6 +388,7 @@ impl Work {
                 Err(Refusal::unavailable(format!("service {}: {}", planned.spec.name, task.status.err)).into())
             });
         }
+        self.forget_parking(docker, &tasks).await?;
         let lacking = lacking.map(|planned| &planned.spec.name);
         let kept = if lacking.is_some() { volumes.clone() } else { self.plan.guarded.clone() };
         docker.on_all(&HostStep::Return { volumes, kept }).await?;
@@ -383,6 +404,16 @@ impl Work {
 fn may_run(task: &types::Task) -> bool {
     let has_ended = ["complete", "shutdown", "failed", "rejected", "orphaned"].contains(&&*task.status.state);
     !has_ended && (!task.node_id.is_empty() || !["shutdown", "remove"].contains(&&*task.desired_state))
+}
+
+/// Whether a task waits for a node. Once its service is written again, even unchanged, Swarm's scheduler tries only one more time to
+/// find one (`noSuitableNode` in SwarmKit), and the task then stays pending for ever.
+fn is_unplaced(task: &types::Task) -> bool {
+    task.node_id.is_empty() && may_run(task)
+}
+
+fn is_parked(spec: &types::ServiceSpec) -> bool {
+    *spec == parked(spec.clone())
 }
 
 /// A constraint would stop only one replica at a time.
