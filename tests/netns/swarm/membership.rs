@@ -86,33 +86,29 @@ fn a_leader_that_is_demoted_while_it_is_cut_off_becomes_a_worker() {
     nodes.until("it is ready", |nodes| Ok(nodes.docker(other, &state)? == "ready")).unwrap();
 }
 
-/// The last manager may go before who joins there has a vote.
+/// A manager gets no vote while its port is closed, and the last voter may leave meanwhile.
 #[test]
 #[ignore = "is slow: `cargo xtask test netns --long`"]
-fn who_joins_a_swarm_that_ends_is_in_none_and_says_so() {
+fn a_manager_that_gets_no_vote_is_in_no_swarm_and_says_why() {
     let _turn = turn();
     let nodes = nodes(2);
     let address = nodes.nodes[0].host.ip4.to_string();
-    let is_last_seen = || {
+    nodes.nodes[1].ns().run("iptables -A INPUT -p tcp --dport 2377 -j DROP".split(' ')).unwrap();
+    for (does_swarm_end, cause) in [(true, "no manager of the swarm answers"), (false, "Open this port")] {
         nodes.docker(0, &["swarm", "init", "--advertise-addr", &address]).unwrap();
         let token = nodes.docker(0, &["swarm", "join-token", "-q", "manager"]).unwrap();
         let join = ["swarm", "join", "--token", &token, &format!("{address}:2377")];
-        let mut joins = nodes.nodes[1].command(&join).spawn().unwrap();
-        let is_listed = |nodes: &Nodes| Ok(nodes.docker(0, &["node", "ls", "-q"])?.lines().count() == 2);
-        nodes.until("it is listed", is_listed).unwrap();
-        nodes.docker(0, &["swarm", "leave", "--force"]).unwrap();
-        let is_late = joins.is_running().unwrap();
-        let said = joins.wait(std::time::Duration::from_secs(60)).unwrap();
-        if is_late {
-            assert!(!said.status.success() && said.stderr.contains("no manager of the swarm answers"), "{said}");
-        } else {
-            nodes.docker(1, &["swarm", "leave", "--force"]).unwrap();
+        let joins = nodes.nodes[1].command(&join).spawn().unwrap();
+        let states = ["node", "ls", "--format", "{{.Status}}"];
+        nodes.until("it has registered", |nodes| Ok(nodes.docker(0, &states)? == "Ready\nReady")).unwrap();
+        if does_swarm_end {
+            nodes.docker(0, &["swarm", "leave", "--force"]).unwrap();
         }
-        is_late
-    };
-    assert!((0..5).any(|_| is_last_seen()), "each join was quicker than the leave");
-    assert_eq!(nodes.docker(1, &["info", "--format", "{{.Swarm.LocalNodeState}}"]).unwrap(), "inactive");
-    assert_nothing_left(&nodes, 1);
+        let said = joins.wait(std::time::Duration::from_secs(60)).unwrap();
+        assert!(!said.status.success() && said.stderr.contains(cause), "{said}");
+        assert_eq!(nodes.docker(1, &["info", "--format", "{{.Swarm.LocalNodeState}}"]).unwrap(), "inactive");
+        assert_nothing_left(&nodes, 1);
+    }
 }
 
 #[test]
