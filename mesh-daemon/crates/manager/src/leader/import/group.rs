@@ -23,6 +23,7 @@ use mesh_volume::Survey;
 use tokio::time::Instant;
 
 use super::docker::{Docker, MAX_IN_FLIGHT};
+use super::parking::{is_parked, is_unplaced, may_be_stuck, may_run, parked};
 use crate::leader::term::Term;
 
 /// A group is given back if one of its services makes no progress for so long.
@@ -35,8 +36,6 @@ const QUIET_TIMEOUT: Duration = Duration::from_secs(30);
 const PARK_INTERVAL: Duration = Duration::from_secs(5);
 /// The services that one transaction creates or removes.
 const MAX_WRITES: usize = 16;
-/// Stops a global service, which cannot be scaled.
-const NOWHERE: &str = "node.id==moved-to-mesh";
 const SERVICE_LABEL: &str = "com.docker.swarm.service.name";
 /// The description of a stack's first revision.
 const IMPORTED: &str = "import";
@@ -180,6 +179,7 @@ impl Work {
     /// A silent node holds this up for ever: it may have a writer.
     async fn stop(&mut self, docker: &Docker<'_>) -> Result<Outcome, Delay> {
         if self.updated.as_ref().is_none_or(|(at, _)| at.elapsed() > PARK_INTERVAL) {
+            self.park_stuck(docker).await?;
             self.update(docker, |_, service| parked(service.spec.clone())).await?;
             if self.plan.is_last {
                 docker.set_availability(|_| "drain").await.inspect_err(|_| self.updated = None)?;
@@ -308,21 +308,16 @@ impl Work {
         Ok(tasks.iter().any(may_run) || docker.containers().await?.iter().any(is_own))
     }
 
-    /// Stops the services again whose tasks all wait for a node, as after a pipeline's deployment. Swarm may have [given up](is_unplaced)
-    /// on those.
-    async fn park_unplaced(&self, docker: &Docker<'_>) -> Result<(), Refusal> {
-        // Only those that get their spec back afterwards.
-        let was_written = |service: &types::Service| {
-            let planned = self.plan.services.iter().find(|planned| planned.id == service.id);
-            planned.is_some_and(|planned| !planned.imported.has_completed && planned.version != service.version.index)
-        };
+    /// Writes the [parked] spec of each service that [`may_be_stuck`].
+    async fn park_stuck(&self, docker: &Docker<'_>) -> Result<(), Refusal> {
+        let names = self.names();
         let mut services = docker.services().await?;
-        services.retain(|service| was_written(service) && !is_job(&service.spec) && !is_parked(&service.spec));
+        services.retain(|service| names.contains(&service.spec.name));
         let tasks = docker.tasks(&Vec::from_iter(services.iter().map(|service| service.id.clone()))).await?;
-        for service in services {
-            let live = Vec::from_iter(tasks.iter().filter(|task| task.service_id == service.id && may_run(task)));
-            if !live.is_empty() && live.into_iter().all(is_unplaced) {
-                docker.update(&service, &parked(service.spec.clone())).await?;
+        for planned in &self.plan.services {
+            let service = services.iter().find(|service| service.spec.name == planned.spec.name);
+            if let Some(service) = service.filter(|service| may_be_stuck(planned, service, &tasks)) {
+                docker.update(service, &parked(service.spec.clone())).await?;
             }
         }
         Ok(())
@@ -347,7 +342,7 @@ impl Work {
     async fn give_back(&mut self, docker: &Docker<'_>) -> Result<Outcome, Delay> {
         let volumes = self.plan.volumes.clone();
         if self.updated.is_none() {
-            self.park_unplaced(docker).await?;
+            self.park_stuck(docker).await?;
             if self.is_stopping(docker).await? {
                 return Ok(Outcome::Stay);
             }
@@ -399,31 +394,4 @@ impl Work {
             )
         }))
     }
-}
-
-fn may_run(task: &types::Task) -> bool {
-    let has_ended = ["complete", "shutdown", "failed", "rejected", "orphaned"].contains(&&*task.status.state);
-    !has_ended && (!task.node_id.is_empty() || !["shutdown", "remove"].contains(&&*task.desired_state))
-}
-
-/// Whether a task waits for a node. Once its service is written again, even unchanged, Swarm's scheduler tries only one more time to
-/// find one (`noSuitableNode` in SwarmKit), and the task then stays pending for ever.
-fn is_unplaced(task: &types::Task) -> bool {
-    task.node_id.is_empty() && may_run(task)
-}
-
-fn is_parked(spec: &types::ServiceSpec) -> bool {
-    *spec == parked(spec.clone())
-}
-
-/// A constraint would stop only one replica at a time.
-fn parked(mut spec: types::ServiceSpec) -> types::ServiceSpec {
-    if let Some(mode) = &mut spec.mode.replicated {
-        mode.replicas = Some(0);
-    } else {
-        let constraints = &mut spec.task_template.placement.get_or_insert_default().constraints;
-        constraints.retain(|constraint| constraint != NOWHERE);
-        constraints.push(NOWHERE.to_owned());
-    }
-    spec
 }

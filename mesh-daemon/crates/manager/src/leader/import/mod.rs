@@ -3,6 +3,7 @@
 
 mod docker;
 mod group;
+mod parking;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
