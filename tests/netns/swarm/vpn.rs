@@ -2,6 +2,9 @@
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, UdpSocket};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
 
 use harness::clients::ask;
 use harness::nodes::{NodeOptions, Nodes};
@@ -13,6 +16,8 @@ use super::{IMAGE, NAMED, TARGET, assert_served, image, is_served, names, patien
 
 const PORT: u16 = 8080;
 const VXLAN_PORT: u16 = 4789;
+const SUBNET: &str = "10.62.0.0/24";
+const SEND_INTERVAL: Duration = Duration::from_millis(20);
 
 #[test]
 fn nodes_that_a_vpn_joins_serve_and_talk() {
@@ -56,7 +61,7 @@ fn nodes_that_a_vpn_joins_serve_and_talk() {
     drop(vpn);
 }
 
-/// The second node, whose address is `own`, loses the VPN's route and then that address. The router listens at the address of its `peer`.
+/// The second node, whose address is `own`, loses the VPN's route, and later that address. The router listens at the address of its `peer`.
 fn assert_no_tunnel_bypasses_the_vpn(nodes: &Nodes, own: Ipv4Addr, peer: Ipv4Addr) {
     let (host, router) = (&nodes.nodes[1].host, &nodes.bed.outside);
     router.ip(&[format!("addr add {peer}/32 dev lo")]).unwrap();
@@ -64,16 +69,30 @@ fn assert_no_tunnel_bypasses_the_vpn(nodes: &Nodes, own: Ipv4Addr, peer: Ipv4Add
     let listener = router.enter(|| UdpSocket::bind((peer, VXLAN_PORT))).unwrap().unwrap();
     listener.set_nonblocking(true).unwrap();
     // Each socket is a new flow, and some go to the task of the first node.
+    let outsider = &nodes.bed.clients[0].ns;
     let send = || {
-        let client = nodes.bed.clients[0].ns.enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
+        let client = outsider.enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
         anyhow::Ok(client.send_to(b"secret", (host.ip4, PORT))?)
     };
-    for loss in [format!("route flush dev {DEVICE}"), format!("addr del {own}/24 dev {DEVICE}")] {
-        host.ns.ip(std::slice::from_ref(&loss)).unwrap();
+    let losses = [
+        (format!("route flush dev {DEVICE}"), format!("route add {SUBNET} dev {DEVICE}")),
+        (format!("addr del {own}/24 dev {DEVICE}"), format!("addr add {own}/24 dev {DEVICE}")),
+    ];
+    for (loss, repair) in losses {
         let before = drops(nodes, 1, "NoNeighbour");
-        nodes.until_safe(&loss, |nodes| send().map(|_| drops(nodes, 1, "NoNeighbour") > before + 2)).unwrap();
+        // The node stops sending to its silent peer within two seconds, so the datagrams must be under way already.
+        thread::scope(|scope| {
+            let (_lasts, ended) = mpsc::channel::<()>();
+            scope.spawn(move || {
+                while ended.recv_timeout(SEND_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                    send().unwrap();
+                }
+            });
+            host.ns.ip(std::slice::from_ref(&loss)).unwrap();
+            nodes.until_safe(&loss, |nodes| Ok(drops(nodes, 1, "NoNeighbour") > before + 2)).unwrap();
+        });
         assert_eq!(listener.recv(&mut [0; 1500]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock), "{loss}");
+        host.ns.ip(&[repair]).unwrap();
+        patiently(nodes, "both tasks are reached again", |nodes| Ok(is_served(nodes, &[0, 1], PORT, &names(2))));
     }
-    host.ns.ip(&[format!("addr add {own}/24 dev {DEVICE}")]).unwrap();
-    patiently(nodes, "both tasks are reached again", |nodes| Ok(is_served(nodes, &[0, 1], PORT, &names(2))));
 }
