@@ -1,6 +1,7 @@
 //! Real ufw for one namespace, with a copy of its configuration.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::Result;
 
@@ -8,6 +9,9 @@ use crate::{Host, Netns, Testbed};
 
 /// Runs a command with the directory `$0` as /etc/ufw, and with a lock of its own.
 const OWN_FILES: &str = "mount --bind \"$0\" /etc/ufw && mount -t tmpfs lock /run && exec \"$@\"";
+
+/// `ufw enable` takes more than a minute in an emulator.
+const TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The firewall of one machine.
 #[derive(Debug)]
@@ -37,6 +41,6 @@ impl Ufw {
     pub fn run(&self, line: &str) -> Result<()> {
         let folder = self.folder.display().to_string();
         let start = ["unshare", "--mount", "--propagation", "slave", "sh", "-c", OWN_FILES, &folder, "ufw"];
-        self.ns.run(start.into_iter().chain(line.split(' '))).map(drop)
+        self.ns.command(start.into_iter().chain(line.split(' '))).limit(TIMEOUT).run().map(drop)
     }
 }
