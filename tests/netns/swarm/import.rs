@@ -266,7 +266,9 @@ fn an_undo_names_what_it_would_drop_and_outlasts_the_removal_of_a_service() {
     let _turns = turns::<1>();
     let swarm = DockerSwarm::start(2, 1).unwrap();
     let script = "'[ ! -e /witness/break ] && date >>/data/log && exec sleep 9999'";
-    let options = "--stop-grace-period 0s --update-monitor 1s --mount src=log,dst=/data";
+    // Without a health check, Docker shows a failing task as running for a moment, and the undo may end before the removal.
+    let health = "--health-cmd '[ ! -e /witness/break ]' --health-interval 1s";
+    let options = format!("--stop-grace-period 0s --update-monitor 1s --mount src=log,dst=/data {health}");
     let witness = witness(&swarm);
     swarm
         .docker(0, &format!("{CREATE} --name web {options} {witness},ro --entrypoint sh {IMAGE} -c {script}"))
