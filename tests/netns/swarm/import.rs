@@ -297,6 +297,24 @@ fn an_undo_names_what_it_would_drop_and_outlasts_the_removal_of_a_service() {
     }
 }
 
+#[test]
+fn an_undo_fails_while_a_service_crashes_soon_after_each_start() {
+    let _turns = turns::<1>();
+    let swarm = DockerSwarm::start(1, 1).unwrap();
+    let script = "'[ ! -e /witness/break ] && exec sleep 9999; sleep 2; exit 1'";
+    let options = format!("--restart-delay 200ms --stop-grace-period 0s --update-monitor 1s {},ro", witness(&swarm));
+    swarm.docker(0, &format!("{CREATE} --name web {options} --entrypoint sh {IMAGE} -c {script}")).unwrap();
+    swarm.until_converged().unwrap();
+    import(&swarm, "--yes");
+
+    fs::write(swarm.witness.join("break"), "").unwrap();
+    for _ in 0..2 {
+        assert_refused(&swarm, "--undo --yes", &["web does not run"]);
+    }
+    fs::remove_file(swarm.witness.join("break")).unwrap();
+    swarm.until("the undo succeeds", || swarm.import("--undo --yes")?.run().map(|_| true)).unwrap();
+}
+
 /// Swarm gives up on a task that finds no node after its service was written again.
 #[test]
 fn an_undo_starts_a_service_whose_tasks_had_to_wait_for_a_node() {

@@ -1,6 +1,7 @@
 //! `import swarm --undo`: the checks that need Docker's swarm or the nodes' files, and what the user must know afterwards.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 
@@ -12,9 +13,13 @@ use crate::columns::{line, lines};
 use crate::types::{Import, ImportGoal, ImportGroup, ImportPhase, NodeVolumes, Service, ServiceSpec, Task, Volume};
 use crate::volume::ANONYMOUS_LABEL;
 
+/// Swarm's default for watching a new task.
+const MONITOR_PERIOD: Duration = Duration::from_secs(5);
+
 pub(super) fn run(mesh: &Client, docker: &Engine<'_>, stored: &Import, args: &Args) -> Result<()> {
-    let (home, away): (Vec<_>, Vec<_>) =
-        stored.groups.iter().partition(|it| matches!(it.phase, ImportPhase::Waiting | ImportPhase::Returned));
+    let away = Vec::from_iter(
+        stored.groups.iter().filter(|it| !matches!(it.phase, ImportPhase::Waiting | ImportPhase::Returned)),
+    );
     if stored.goal != ImportGoal::Undo {
         check(mesh, docker, &away, &args.accept)?;
         tell_dropped_changes(mesh, &away)?;
@@ -36,18 +41,28 @@ pub(super) fn run(mesh: &Client, docker: &Engine<'_>, stored: &Import, args: &Ar
     }
     let staying = Vec::from_iter(mesh.get::<Vec<Service>>("/services")?.into_iter().map(|it| it.spec.name)).join(", ");
     lines((!staying.is_empty()).then(|| format!("These stay on mesh, and cannot reach Docker's networks: {staying}")))?;
-    // A group that was given back earlier may not have come up.
-    for planned in home.iter().filter(|it| !it.failure.is_empty()).flat_map(|it| &it.services) {
+    watch_docker(docker, stored, &services, &tasks)?;
+    line("Docker runs its services again, with the data written under mesh")
+}
+
+/// Fails unless each service keeps one of the tasks that ran `before`. Docker shows a task as running that is about to crash.
+fn watch_docker(docker: &Engine<'_>, stored: &Import, services: &[Service], before: &[Task]) -> Result<()> {
+    std::thread::sleep(MONITOR_PERIOD);
+    let tasks = docker.get::<Vec<Task>>("/tasks")?;
+    let ran = BTreeSet::from_iter(before.iter().filter(|task| is_running(task)).map(|task| &task.id));
+    let has_lasted = |task: &Task| ran.contains(&task.id) && (is_running(task) || task.status.state == "complete");
+    let groups = stored.groups.iter().filter(|group| group.phase != ImportPhase::Waiting);
+    for planned in groups.flat_map(|group| &group.services) {
         let Some(now) = services.iter().find(|it| it.spec.name == planned.spec.name) else { continue };
         let is_wanted =
             planned.running > 0 && now.spec.mode.replicated.as_ref().is_none_or(|it| it.replicas != Some(0));
         ensure!(
-            !is_wanted || tasks.iter().any(|it| it.service_id == now.id && is_running(it)),
+            !is_wanted || tasks.iter().any(|task| task.service_id == now.id && has_lasted(task)),
             "all services are Docker's again, but {0} does not run: see `docker service ps --no-trunc {0}`",
             now.spec.name
         );
     }
-    line("Docker runs its services again, with the data written under mesh")
+    Ok(())
 }
 
 fn check(mesh: &Client, docker: &Engine<'_>, away: &[&ImportGroup], accepted: &[String]) -> Result<()> {
