@@ -311,8 +311,9 @@ fn an_undo_fails_while_a_service_crashes_soon_after_each_start() {
     for _ in 0..2 {
         assert_refused(&swarm, "--undo --yes", &["web does not run"]);
     }
+    // The present task still crashes, and its successor lasts.
     fs::remove_file(swarm.witness.join("break")).unwrap();
-    swarm.until("the undo succeeds", || swarm.import("--undo --yes")?.run().map(|_| true)).unwrap();
+    import(&swarm, "--undo --yes");
 }
 
 /// Swarm gives up on a task that finds no node after its service was written again.

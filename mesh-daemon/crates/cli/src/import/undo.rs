@@ -15,6 +15,8 @@ use crate::volume::ANONYMOUS_LABEL;
 
 /// Swarm's default for watching a new task.
 const MONITOR_PERIOD: Duration = Duration::from_secs(5);
+/// A task may crash while its database starts, and Swarm replaces it after five seconds.
+const MAX_PERIODS: usize = 5;
 
 pub(super) fn run(mesh: &Client, docker: &Engine<'_>, stored: &Import, args: &Args) -> Result<()> {
     let away = Vec::from_iter(
@@ -41,25 +43,37 @@ pub(super) fn run(mesh: &Client, docker: &Engine<'_>, stored: &Import, args: &Ar
     }
     let staying = Vec::from_iter(mesh.get::<Vec<Service>>("/services")?.into_iter().map(|it| it.spec.name)).join(", ");
     lines((!staying.is_empty()).then(|| format!("These stay on mesh, and cannot reach Docker's networks: {staying}")))?;
-    watch_docker(docker, stored, &services, &tasks)?;
+    watch_docker(docker, stored, &services, tasks)?;
     line("Docker runs its services again, with the data written under mesh")
 }
 
-/// Fails unless each service keeps one of the tasks that ran `before`. Docker shows a task as running that is about to crash.
-fn watch_docker(docker: &Engine<'_>, stored: &Import, services: &[Service], before: &[Task]) -> Result<()> {
-    std::thread::sleep(MONITOR_PERIOD);
-    let tasks = docker.get::<Vec<Task>>("/tasks")?;
-    let ran = BTreeSet::from_iter(before.iter().filter(|task| is_running(task)).map(|task| &task.id));
-    let has_lasted = |task: &Task| ran.contains(&task.id) && (is_running(task) || task.status.state == "complete");
+/// Waits until each service has a task that has lasted or completed. Docker shows a task as running that is about to crash.
+fn watch_docker(docker: &Engine<'_>, stored: &Import, services: &[Service], mut before: Vec<Task>) -> Result<()> {
     let groups = stored.groups.iter().filter(|group| group.phase != ImportPhase::Waiting);
-    for planned in groups.flat_map(|group| &group.services) {
-        let Some(now) = services.iter().find(|it| it.spec.name == planned.spec.name) else { continue };
-        let is_wanted =
-            planned.running > 0 && now.spec.mode.replicated.as_ref().is_none_or(|it| it.replicas != Some(0));
-        ensure!(
-            !is_wanted || tasks.iter().any(|task| task.service_id == now.id && has_lasted(task)),
+    let ran = groups.flat_map(|group| &group.services).filter(|planned| planned.running > 0);
+    let mut unproven = Vec::from_iter(ran.filter_map(|planned| {
+        let service = services.iter().find(|service| service.spec.name == planned.spec.name)?;
+        let is_wanted = service.spec.mode.replicated.as_ref().is_none_or(|mode| mode.replicas != Some(0));
+        is_wanted.then_some((planned, service))
+    }));
+    for _ in 0..MAX_PERIODS {
+        if unproven.is_empty() {
+            break;
+        }
+        std::thread::sleep(MONITOR_PERIOD);
+        let tasks = docker.get::<Vec<Task>>("/tasks")?;
+        let were_running = BTreeSet::from_iter(before.iter().filter(|task| is_running(task)).map(|task| &task.id));
+        unproven.retain(|(planned, service)| {
+            let has_lasted = |task: &Task| is_running(task) && were_running.contains(&task.id);
+            let has_completed = |task: &Task| task.status.state == "complete" && task.version.index > planned.version;
+            !tasks.iter().any(|task| task.service_id == service.id && (has_lasted(task) || has_completed(task)))
+        });
+        before = tasks;
+    }
+    if let Some((_, service)) = unproven.first() {
+        bail!(
             "all services are Docker's again, but {0} does not run: see `docker service ps --no-trunc {0}`",
-            now.spec.name
+            service.spec.name
         );
     }
     Ok(())
