@@ -28,6 +28,8 @@ const IMAGE_LABEL: &str = "com.docker.stack.image";
 const DIRECTORY_BYTES: u64 = 64 << 20;
 /// The time in which a proxy that stops finishes its requests.
 const STOP_GRACE_NS: u64 = 30_000_000_000;
+/// Go listens with Multipath TCP where the kernel has it. Such a listener refuses the `SO_REUSEPORT` program that the agent attaches.
+const PLAIN_TCP: &str = "GODEBUG=multipathtcp=0";
 
 fn spec(image: &str, thumbprint: &str) -> Result<types::ServiceSpec, Error> {
     let port = |number: u16| json!({"Protocol": "tcp", "TargetPort": number, "PublishedPort": number});
@@ -48,6 +50,7 @@ fn spec(image: &str, thumbprint: &str) -> Result<types::ServiceSpec, Error> {
                 format!("XDG_CONFIG_HOME={PROXY_DIRECTORY}"),
                 format!("XDG_DATA_HOME={PROXY_DIRECTORY}"),
                 format!("{THUMBPRINT_VARIABLE}={thumbprint}"),
+                PLAIN_TCP,
             ],
             "ReadOnly": true,
             "Mounts": [{"Type": "tmpfs", "Target": PROXY_DIRECTORY, "TmpfsOptions": {"SizeBytes": DIRECTORY_BYTES}}],
