@@ -216,6 +216,24 @@ fn replies_follow_an_address_to_another_node() {
     check(home, from_task(0), "at the task's node", answer(&task), &redirects(answer(&orig_dst)).counting(&[Reply]));
 }
 
+/// Half of the slots lead to the other task, as if that had started after the connections.
+#[test]
+fn a_node_that_takes_an_address_over_keeps_the_connections_of_its_own_task() {
+    const FLOATING: &str = "192.0.2.200";
+    let mut topology = Topology::new(V4, &[web(1, TASK), web(0, TASK + 1)]).with_web();
+    topology.more_addresses = vec![FLOATING.parse().unwrap()];
+    let site = Site::new(topology, 2);
+    let (home, orig_dst, task) = (&site.nodes[1], at(FLOATING, 8080), at(&V4.host(TASK), 80));
+    for client in (PORT..PORT + 32).map(|port| at(&V4.client(7), port)) {
+        let opens = tcp(&*client, &*orig_dst).syn().macs(ROUTER, mac(TASK));
+        home.run(BULK, &site.topology.tunnel((0, 1), INGRESS, opens).build()).unwrap();
+        let goes_on = tcp(&*client, &*orig_dst).ack(2).macs(CLIENT_MAC, uplink_mac(1));
+        assert_eq!(home.run(XDP, &goes_on.build()).unwrap().frame[..6], mac(TASK), "{client}");
+        let answer = |from: &str| tcp(from, &*client).ack(2).macs(mac(TASK), ROUTER);
+        check(home, from_task(0), &client, answer(&task), &redirects(answer(&orig_dst)).counting(&[Reply]));
+    }
+}
+
 /// As when a bridge takes over the address.
 #[test]
 fn replies_follow_a_client_to_another_interface() {

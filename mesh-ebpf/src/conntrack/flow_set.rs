@@ -131,7 +131,8 @@ impl Matcher for ByOrigDst<'_> {
     #[inline(always)]
     fn differs(&self, flow: &Flow) -> u64 {
         // Original port, protocol and state. A flow with a translated port belongs to another client port.
-        const MASK: u32 = u32::from_ne_bytes([0xff, 0xff, 0xff, state::PORT_TRANSLATED | state::LOCAL_INGRESS]);
+        const MASK: u32 = u32::from_ne_bytes([0xff, 0xff, 0xff, state::PORT_TRANSLATED]);
+        const LOCAL_INGRESS: u32 = u32::from_ne_bytes([0, 0, 0, state::LOCAL_INGRESS]);
         const { assert!(offset_of!(Flow, client_port) == 36 && offset_of!(Flow, backend_port) == 38) };
         const { assert!(offset_of!(Flow, orig_port) == 40 && offset_of!(Flow, state) == 43) };
         let (ip, ports) = (&self.headers.ip, self.headers.transport.ports);
@@ -141,11 +142,13 @@ impl Matcher for ByOrigDst<'_> {
         // A VIP belongs to one network; a published port answers on any interface.
         let of_vip = (opaque((self.ingress / state::PUBLISHED).into()) as u32 & 1).wrapping_sub(1);
         let network = (ReplyRoute::from(flow.detail).network() ^ self.headers.vni) & of_vip;
+        // A published port's address may have moved here from the node at which the connection began.
+        let mask = MASK | LOCAL_INGRESS & of_vip;
         (word::<u64>(flow, 0) ^ ip.src.halves[0])
             | (word::<u64>(flow, 1) ^ ip.src.halves[1])
             | (word::<u64>(flow, 2) ^ ip.dst.halves[0])
             | (word::<u64>(flow, 3) ^ ip.dst.halves[1])
-            | u64::from(word::<u32>(flow, 9) ^ ports | (word::<u32>(flow, 10) ^ rest) & MASK | network)
+            | u64::from(word::<u32>(flow, 9) ^ ports | (word::<u32>(flow, 10) ^ rest) & mask | network)
     }
 }
 

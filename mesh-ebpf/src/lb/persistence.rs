@@ -67,9 +67,10 @@ pub(crate) fn select(headers: &Headers, frontend: &Frontend, slot: u32) -> Selec
                     conntrack::invalidate(set.peek(way));
                 }
             }
-            // The task may be gone or have another interface by now.
-            let is_tracked =
-                is_midstream && maps::backend(flow.backend).is_some_and(|backend| backend.ifindex == ifindex);
+            // The task may be gone or have another interface by now, and the flow may still reply by way of another node.
+            let is_tracked = is_midstream
+                && flow.is(state::LOCAL_INGRESS)
+                && maps::backend(flow.backend).is_some_and(|backend| backend.ifindex == ifindex);
             return Selection::new(flow.backend, if is_tracked { Basis::Tracked } else { Basis::Recorded });
         }
         // The client reuses its port. The old entry could be found before the new one.
@@ -121,7 +122,7 @@ pub(crate) fn recorded_backend(headers: &Headers, frontend: &Frontend, backend_p
     set.read(way).map_or(0, |flow| flow.backend)
 }
 
-/// Whether this node is the ingress node of an open connection to a published port with this target.
+/// Whether this node knows an open connection to a published port with this target.
 #[inline(always)]
 pub(crate) fn is_open(headers: &Headers, backend_port: [u8; 2]) -> bool {
     let Some(mut set) = FlowSetRef::of(key_to(headers, backend_port).connection_hash()) else { return false };
