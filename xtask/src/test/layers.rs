@@ -64,8 +64,7 @@ const LONG: SmokeTests = (
         PAIRS,
         "swarm::host_firewall",
         "bulk_data_travels_plain",
-        // Debian's kernels have Multipath TCP, which changes the proxy's listeners.
-        "a_label_is_all_that_a_site_takes",
+        "a_site_is_served_whatever",
     ],
 );
 

@@ -51,6 +51,17 @@ fn a_label_is_all_that_a_site_takes_and_the_proxy_goes_with_the_last() {
     assert!(web.curl(web.address(1), "http://shop.test/", &[]).is_err());
 }
 
+/// Go listens with Multipath TCP where it can. Debian's kernels enable that, and this machine's may not.
+#[test]
+#[ignore = "is for other kernels: `cargo xtask test kernels --long`"]
+fn a_site_is_served_whatever_the_kernel_offers_to_listeners() {
+    let _turn = turn();
+    let Some(web) = Web::start(1) else { return };
+    web.deploy("shop", SHOP, "labels: {mesh.https: 'shop.test:7000'}").unwrap();
+    web.trust_own_root();
+    assert_has(&web.curl(web.address(0), "https://shop.test/", &[]).unwrap(), &["name: shop"]);
+}
+
 fn streams_and_uploads_pass(web: &Web) {
     let first =
         web.curl(web.address(0), "https://shop.test/stream", &["-w", "%{time_starttransfer} %{time_total}"]).unwrap();
