@@ -377,7 +377,7 @@ fn check_health(nodes: &Nodes, node: &Node) {
     node.docker(&[&create[..], &health, &["shell:1", "/bin/sh", "-c", TALKS]].concat()).unwrap();
     let mut health = Value::Null;
     let told_six = |_: &Nodes| {
-        let id = docker(node, "ps -q --no-trunc --filter name=ill");
+        let id = docker(node, "ps -q --no-trunc --filter name=^ill");
         if id.is_empty() {
             return Ok(false);
         }

@@ -31,7 +31,7 @@ pub(crate) fn lose(cluster: &mut Cluster, step: &Step) -> Result<()> {
 
 /// A task of `web` crashes on a node, and when that has restarted it, so does the daemon.
 fn round(cluster: &mut Cluster, at: usize) -> Result<()> {
-    let running = |nodes: &Nodes| nodes.docker(at, &["ps", "-q", "--filter", "name=web"]);
+    let running = |nodes: &Nodes| nodes.docker(at, &["ps", "-q", "--filter", "name=^web"]);
     if let Some(id) = running(&cluster.nodes)?.lines().next() {
         cluster.requests.allow_failures(TASK_FAILURE_GRACE);
         cluster.nodes.docker(at, &["kill", id])?;

@@ -109,7 +109,7 @@ fn doctor_names_a_wrong_port_and_a_program_that_hangs() {
         until_line(&nodes, line, &["web was refused", "nothing listens on 5432/tcp in db.1", "7000/tcp"]);
     }
 
-    let container = docker(&nodes, "ps -q -f name=db");
+    let container = docker(&nodes, "ps -q -f name=^db");
     docker(&nodes, &format!("kill -s STOP {container}"));
     assert!(ask(&client, Transport::Tcp, vip, TARGET).is_err());
     for line in ["doctor", "explain web db:7000"] {

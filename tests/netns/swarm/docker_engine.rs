@@ -194,7 +194,7 @@ fn the_engine_gets_pushed_images(nodes: &Nodes) {
 fn a_task_that_the_engine_restarts_is_replaced(nodes: &Nodes, engine: &Engine) {
     nodes.docker(0, &["service", "create", "-d", "-q", "--name", "web", "--restart-delay", "0s", IMAGE]).unwrap();
     nodes.until_running(0, "web", 1).unwrap();
-    let running = || engine.docker(&["ps", "-q", "-f", "name=web"]);
+    let running = || engine.docker(&["ps", "-q", "-f", "name=^web"]);
     let first = running();
     // The daemon sees only the next run.
     nodes.nodes[0].signal(Signal::SIGSTOP).unwrap();

@@ -102,7 +102,7 @@ fn of_two_hosts_that_lose_each_other_the_one_with_the_database_has_the_address()
     };
     until_whole(&nodes);
     for at in [0, 1] {
-        let web = nodes.docker(at, &["ps", "-q", "-f", "name=web"]).unwrap();
+        let web = nodes.docker(at, &["ps", "-q", "-f", "name=^web"]).unwrap();
         nodes.docker(at, &["exec", &web, "sh", "-c", &format!("echo | nc -w 5 db {TARGET}")]).unwrap();
     }
     // The node with the database must remember that call.

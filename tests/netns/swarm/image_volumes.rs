@@ -28,7 +28,7 @@ fn create(nodes: &Nodes, options: &str) {
 }
 
 fn container(nodes: &Nodes, at: usize, service: &str) -> String {
-    nodes.docker(at, &["ps", "-q", "--filter", &format!("name={service}")]).unwrap()
+    nodes.docker(at, &["ps", "-q", "--filter", &format!("name=^{service}")]).unwrap()
 }
 
 /// Waits for a task of the service on this node, and returns its container.

@@ -87,7 +87,7 @@ fn a_kill_for_memory_is_told(nodes: &Nodes) {
     with_script(nodes, "service create -d -q --name hog --limit-memory 16M --restart-condition none", script);
     let events = || docker(nodes, "events --since 5m --until 0s -f event=oom -f event=die --format {{.Action}}");
     nodes.until("the child's is told", |_| Ok(events().ends_with("oom"))).unwrap();
-    let container = docker(nodes, "ps -q -f name=hog");
+    let container = docker(nodes, "ps -q -f name=^hog");
     assert_eq!(docker(nodes, &format!("inspect -f {{{{.State.OOMKilled}}}} {container}")), "true");
     let _cut_short = nodes.docker(0, &["exec", &container, "sh", "-c", ">/again"]);
     nodes.until("the task's is told", |_| Ok(events().ends_with("oom\noom\ndie"))).unwrap();

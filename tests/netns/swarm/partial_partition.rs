@@ -13,7 +13,7 @@ use super::{IMAGE, TARGET, agree, swarm, turn};
 
 /// Lets the first task of a service on a node call another service, and returns the answer.
 fn call(nodes: &Nodes, at: usize, caller: &str, called: &str) -> anyhow::Result<String> {
-    let tasks = nodes.docker(at, &["ps", "-q", "-f", &format!("name={caller}")])?;
+    let tasks = nodes.docker(at, &["ps", "-q", "-f", &format!("name=^{caller}")])?;
     let task = tasks.lines().next().unwrap_or_default();
     nodes.docker(at, &["exec", task, "sh", "-c", &format!("echo | nc -w 2 {called} {TARGET}")])
 }
@@ -41,7 +41,7 @@ fn the_callers_of_a_database_that_their_node_has_lost_move_or_are_avoided() {
     let before = staying();
 
     separate(&nodes, 1, 2);
-    let has_left = |nodes: &Nodes| Ok(nodes.docker(1, &["ps", "-q", "-f", "name=app"])?.is_empty());
+    let has_left = |nodes: &Nodes| Ok(nodes.docker(1, &["ps", "-q", "-f", "name=^app"])?.is_empty());
     nodes.until("the application leaves the node", has_left).unwrap();
     nodes.until_running(0, "app", 3).unwrap();
     nodes.until("the address leaves it", |nodes| Ok(nodes.holder(FLOATING)? != 1)).unwrap();

@@ -97,7 +97,7 @@ fn the_nodes_of_0_1_run_their_services_again() {
     );
     assert_eq!(nodes.nodes[1].docker(&["volume", "ls", "-q"]).unwrap(), "data");
     let has_secret = |nodes: &Nodes| {
-        let task = nodes.nodes[1].docker(&["ps", "-lq", "--filter", "name=web", "--filter", "status=running"])?;
+        let task = nodes.nodes[1].docker(&["ps", "-lq", "--filter", "name=^web", "--filter", "status=running"])?;
         Ok(nodes.nodes[1].docker(&["exec", &task, "cat", "/run/secrets/password"])? == "top secret")
     };
     nodes.until("a task of web has its secret", has_secret).unwrap();

@@ -164,10 +164,10 @@ fn two_services_that_keep_data_never_write_to_one_directory() {
     docker(&nodes, "service update -d -q --force --restart-delay 1s db");
     assert_log(&nodes, &out, "start end start");
     nodes.until_running(0, "db", 1).unwrap();
-    docker(&nodes, &format!("kill {}", docker(&nodes, "ps -q -f name=db")));
+    docker(&nodes, &format!("kill {}", docker(&nodes, "ps -q -f name=^db")));
     assert_log(&nodes, &out, "start end start start");
     nodes.until_running(0, "db", 1).unwrap();
-    assert_eq!(docker(&nodes, "ps -q -f name=heir"), "", "the database keeps its directory");
+    assert_eq!(docker(&nodes, "ps -q -f name=^heir"), "", "the database keeps its directory");
     docker(&nodes, &format!("{} db", bind(&own)));
     assert_log(&nodes, &out, "start end start start end start");
     nodes.until_running(0, "db", 1).unwrap();

@@ -26,12 +26,12 @@ fn until_served_by(nodes: &Nodes, entry: usize, tasks: &[&str]) {
 }
 
 fn kill(nodes: &Nodes, at: usize, service: &str) {
-    let id = nodes.docker(at, &["ps", "-q", "--filter", &format!("name={service}")]).unwrap();
+    let id = nodes.docker(at, &["ps", "-q", "--filter", &format!("name=^{service}")]).unwrap();
     nodes.docker(at, &["kill", &id]).unwrap();
 }
 
 fn running(nodes: &Nodes, at: usize, service: &str) -> usize {
-    nodes.docker(at, &["ps", "-q", "--filter", &format!("name={service}")]).unwrap().lines().count()
+    nodes.docker(at, &["ps", "-q", "--filter", &format!("name=^{service}")]).unwrap().lines().count()
 }
 
 #[test]
@@ -203,11 +203,11 @@ fn a_node_starts_the_successor_of_a_task_that_a_dead_manager_has_stopped() {
     kill(&nodes, 1, "db");
     assert_log(&nodes, &out, "start start start");
 
-    let successor = nodes.docker(1, &["ps", "-q", "-f", "name=web"]).unwrap();
+    let successor = nodes.docker(1, &["ps", "-q", "-f", "name=^web"]).unwrap();
     nodes.nodes[0].plug(&nodes.bed).unwrap();
     nodes.nodes[0].start().unwrap();
     until_served_by(&nodes, 0, &["new"]);
-    assert_eq!(nodes.docker(1, &["ps", "-q", "-f", "name=web"]).unwrap(), successor);
+    assert_eq!(nodes.docker(1, &["ps", "-q", "-f", "name=^web"]).unwrap(), successor);
     assert_log(&nodes, &out, "start start start");
 }
 
