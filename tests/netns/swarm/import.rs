@@ -301,14 +301,15 @@ fn an_undo_names_what_it_would_drop_and_outlasts_the_removal_of_a_service() {
 fn an_undo_fails_while_a_service_crashes_soon_after_each_start() {
     let _turns = turns::<1>();
     let swarm = DockerSwarm::start(1, 1).unwrap();
-    let script = "'[ ! -e /witness/break ] && exec sleep 9999; sleep 2; exit 1'";
+    let script = "'[ ! -e /witness/break ] && exec sleep 9999; sleep 2; exit $(cat /witness/break)'";
     let options = format!("--restart-delay 200ms --stop-grace-period 0s --update-monitor 1s {},ro", witness(&swarm));
     swarm.docker(0, &format!("{CREATE} --name web {options} --entrypoint sh {IMAGE} -c {script}")).unwrap();
     swarm.until_converged().unwrap();
     import(&swarm, "--yes");
 
-    fs::write(swarm.witness.join("break"), "").unwrap();
-    for _ in 0..2 {
+    // A server that exits with 0 serves nobody either.
+    for exit_code in ["1", "0"] {
+        fs::write(swarm.witness.join("break"), exit_code).unwrap();
         assert_refused(&swarm, "--undo --yes", &["web does not run"]);
     }
     // The present task still crashes, and its successor lasts.

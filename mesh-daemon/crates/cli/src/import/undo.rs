@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use mesh_deployment::condition::is_one_shot;
+use mesh_deployment::spec::is_job;
 
 use super::docker::Engine;
 use super::specs::{constraints, is_running};
@@ -47,7 +49,7 @@ pub(super) fn run(mesh: &Client, docker: &Engine<'_>, stored: &Import, args: &Ar
     line("Docker runs its services again, with the data written under mesh")
 }
 
-/// Waits until each service has a task that has lasted or completed. Docker shows a task as running that is about to crash.
+/// Waits until each service has a task that has lasted, or has ended as it is meant to. Docker shows a task as running that is about to crash.
 fn watch_docker(docker: &Engine<'_>, stored: &Import, services: &[Service], mut before: Vec<Task>) -> Result<()> {
     let groups = stored.groups.iter().filter(|group| group.phase != ImportPhase::Waiting);
     let ran = groups.flat_map(|group| &group.services).filter(|planned| planned.running > 0);
@@ -65,7 +67,9 @@ fn watch_docker(docker: &Engine<'_>, stored: &Import, services: &[Service], mut 
         let were_running = BTreeSet::from_iter(before.iter().filter(|task| is_running(task)).map(|task| &task.id));
         unproven.retain(|(planned, service)| {
             let has_lasted = |task: &Task| is_running(task) && were_running.contains(&task.id);
-            let has_completed = |task: &Task| task.status.state == "complete" && task.version.index > planned.version;
+            let may_end = is_job(&service.spec) || is_one_shot(service);
+            let has_completed =
+                |task: &Task| may_end && task.status.state == "complete" && task.version.index > planned.version;
             !tasks.iter().any(|task| task.service_id == service.id && (has_lasted(task) || has_completed(task)))
         });
         before = tasks;
