@@ -70,6 +70,7 @@ fn a_task_keeps_fourteen_thousand_connections_to_one_server() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn fifty_thousand_requests_from_fresh_udp_sockets_are_answered() {
     let cluster = node(false);
     let (task, server) = (&cluster.tasks[0].ns, &cluster.bed.clients[0]);

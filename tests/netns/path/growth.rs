@@ -70,11 +70,13 @@ fn no_packet_is_lost_while_maps_grow() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn nor_on_clsact() {
     check_growth(&["--tc", "clsact"], twice);
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn nor_if_the_daemon_dies_meanwhile_and_the_next_one_goes_on() {
     check_growth(&[], |cluster| {
         cluster.write(state(2, 1000, 65_536)).unwrap();

@@ -206,6 +206,7 @@ fn check_refusals_and_silence(mut nodes: Nodes, web: &Netns, db: IpAddr) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_dry_run_names_whom_the_deployment_would_cut_off() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -238,6 +239,7 @@ fn a_dry_run_names_whom_the_deployment_would_cut_off() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_client_that_both_files_allow_gets_in_during_a_failed_deployment_and_after_its_rollback() {
     let _turn = turn();
     let nodes = swarm(1, 1);

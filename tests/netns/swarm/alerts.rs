@@ -94,6 +94,7 @@ fn healthy_swarm() -> Result<Nodes> {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn no_alert_fires_on_a_healthy_swarm_and_each_on_a_broken_one() {
     let _turn = turn();
     let mut nodes = healthy_swarm().unwrap();

@@ -65,6 +65,7 @@ fn a_mounted_socket_outlives_the_daemon() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn beside_docker_a_container_gets_the_chosen_socket() {
     let _turn = turn();
     let bed = Testbed::new(&plan(2)).unwrap_or_else(|error| panic!("{error:#}"));

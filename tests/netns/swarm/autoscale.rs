@@ -109,6 +109,7 @@ fn check_inner(nodes: &Nodes, friend: &Netns, stranger: &Netns) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_service_stays_awake_while_a_node_cannot_learn_of_its_sleep() {
     let _turn = turn();
     let mut nodes = swarm(2, 1);
@@ -134,6 +135,7 @@ fn a_service_stays_awake_while_a_node_cannot_learn_of_its_sleep() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn the_count_follows_the_load_and_outlasts_deployments() {
     let _turn = turn();
     let nodes = swarm(2, 1);

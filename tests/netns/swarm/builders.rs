@@ -58,11 +58,13 @@ fn docker_builds_a_base_first() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn podman_builds_a_base_first_and_keeps_the_health_check_under_the_name_docker() {
     check("docker", "podman");
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn buildah_builds_a_base_first() {
     check("buildah", "false");
 }

@@ -127,6 +127,7 @@ fn doctor_names_a_filter_that_gets_packets_before_mesh() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn ports_and_egress_follow_the_local_routes_and_policy_rules_of_the_host() {
     let _turn = turn();
     let (nodes, task) = with_task();

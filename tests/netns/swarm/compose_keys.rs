@@ -119,11 +119,13 @@ fn each_applied_key_shows_inside_the_container() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn each_applied_key_shows_inside_the_container_of_a_docker_engine() {
     check_keys(true);
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_deployed_stack_gains_keys_and_rights_only_by_adopting_them() {
     let _turn = turn();
     let options = |at| NodeOptions {

@@ -80,6 +80,7 @@ fn follow(nodes: &Nodes, laptop: &Workstation, step: &Step) -> Result<Option<Pro
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn the_pages_of_daily_work_and_host_upgrades_work_as_they_are_written() {
     let _turn = turn();
     let mut nodes = formed(Nodes::start(&plan(2), &postgres::image().unwrap()).unwrap(), 1);
@@ -129,6 +130,7 @@ fn echoed(nodes: &Nodes, bytes: &[u8]) -> Result<Vec<u8>> {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn streams_and_files_arrive_whole_and_logs_outlast_their_tasks() {
     let _turn = turn();
     let mut nodes = swarm(2, 1);

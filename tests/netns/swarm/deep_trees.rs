@@ -15,6 +15,7 @@ const NEST: &str = "set -e; chain=d; for level in $(seq 998); do chain=$chain/d;
     echo nested >>/out/log; exec /whoami";
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_task_that_nests_19000_directories_is_measured_and_removed() {
     let _turn = turn();
     let nodes = swarm(1, 1);

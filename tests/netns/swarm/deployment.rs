@@ -164,6 +164,7 @@ fn check_history(nodes: &Nodes, laptop: &Workstation) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_pushed_image_outlasts_a_damaged_copy_and_the_manager_that_took_it() {
     let _turn = turn();
     let nodes = swarm(3, 1);
@@ -246,6 +247,7 @@ fn a_push_needs_room_on_a_majority_of_the_managers() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_deployment_that_is_interrupted_or_loses_its_daemon_gives_no_verdict() {
     let _turn = turn();
     let mut nodes = swarm(1, 1);
@@ -276,6 +278,7 @@ fn a_deployment_that_is_interrupted_or_loses_its_daemon_gives_no_verdict() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn no_rollback_returns_to_half_of_a_first_deployment() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -300,6 +303,7 @@ fn no_rollback_returns_to_half_of_a_first_deployment() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_deployment_notices_a_global_outage_and_resumes_a_paused_update() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -350,6 +354,7 @@ fn a_service_that_fails_while_another_starts_fails_the_deployment() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_rollback_leaves_a_job_that_is_under_way() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -396,6 +401,7 @@ fn a_failed_migration_stays_failed_and_costs_no_later_change() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_failed_deployment_undoes_no_earlier_change_because_another_service_waits() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -411,6 +417,7 @@ fn a_failed_deployment_undoes_no_earlier_change_because_another_service_waits() 
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_deployment_that_resumes_an_update_is_judged_by_its_own_tasks() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -473,6 +480,7 @@ fn a_rollback_chooses_the_last_revision_that_has_run() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_rollback_that_the_service_has_begun_itself_succeeds_after_a_forced_update() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -484,6 +492,7 @@ fn a_rollback_that_the_service_has_begun_itself_succeeds_after_a_forced_update()
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_rollback_skips_an_unwatched_revision_that_the_swarm_has_undone() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -507,6 +516,7 @@ fn a_rollback_skips_an_unwatched_revision_that_the_swarm_has_undone() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_rollback_repeats_a_pause_only_by_its_number() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -523,6 +533,7 @@ fn a_rollback_repeats_a_pause_only_by_its_number() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_deployment_ends_if_no_leader_records_its_revision() {
     let _turn = turn();
     let mut nodes = swarm(2, 2);

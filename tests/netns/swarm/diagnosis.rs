@@ -30,6 +30,7 @@ networks: {back: {enable_ipv6: true}}
 "#;
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn doctor_and_explain_name_the_cause() {
     let _turn = turn();
     let nodes = swarm(2, 1);
@@ -119,6 +120,7 @@ fn doctor_names_a_wrong_port_and_a_program_that_hangs() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_proxy_is_told_which_of_its_addresses_is_wrong() {
     let _turn = turn();
     let nodes = swarm(1, 1);

@@ -16,6 +16,7 @@ const CONFIG: usize = 400_000;
 const ENOUGH: usize = 200;
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_leader_whose_disk_is_full_steps_down_says_so_and_comes_back() {
     let _turn = turn();
     let nodes = swarm_on_small_disks(3, 3, 48);

@@ -43,6 +43,7 @@ fn assert_healthy_after(nodes: &Nodes, counts: impl Fn(&Value) -> bool) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_full_disk_stops_no_healthy_task() {
     let _turn = turn();
     let options = |at| NodeOptions { root_disk: (at == 1).then_some(64), ..NodeOptions::default() };

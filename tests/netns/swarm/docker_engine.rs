@@ -83,6 +83,7 @@ fn until_served(nodes: &Nodes, tasks: &BTreeSet<String>) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_node_changes_its_runtime_only_without_running_tasks() {
     let _turn = turn();
     let mut nodes = super::swarm(1, 1);

@@ -8,11 +8,13 @@ use super::{CLUSTERS, turns};
 const STEPS: [&str; 6] = ["disk", "crash", "update", "drain", "cut", "leader"];
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_minute_of_the_drill_leaves_the_swarm_and_its_database_whole() {
     drill(STEPS.map(str::to_owned));
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_database_moves_under_writes_and_outlives_a_fault_in_each_phase() {
     drill([0, 6, 9, 15, 16, 20].map(|case| format!("move={case}")));
 }

@@ -76,6 +76,7 @@ fn check_stays_without_address(nodes: &Nodes, at: usize) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_manager_that_was_cut_off_yields_to_the_restored_swarm_until_it_is_activated() {
     let _turn = turn();
     let (mut nodes, backup) = backed_up(2, 1);
@@ -171,6 +172,7 @@ fn a_restore_beside_the_running_original_is_a_copy() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_rehearsal_in_isolation_may_be_connected() {
     let _turn = turn();
     let (nodes, backup) = backed_up(2, 1);
@@ -182,6 +184,7 @@ fn a_rehearsal_in_isolation_may_be_connected() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_rehearsal_on_a_former_worker_sends_no_client_to_production() {
     let _turn = turn();
     let (nodes, backup) = backed_up(3, 1);
@@ -236,6 +239,7 @@ fn a_rehearsal_cannot_touch_production_until_it_is_ended() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_restore_beside_a_manager_without_a_quorum_is_no_copy() {
     let _turn = turn();
     let (mut nodes, backup) = backed_up(4, 3);
@@ -251,6 +255,7 @@ fn a_restore_beside_a_manager_without_a_quorum_is_no_copy() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_rehearsal_at_the_address_of_a_manager_draws_no_worker() {
     let _turn = turn();
     let (nodes, backup) = backed_up(2, 1);
@@ -267,6 +272,7 @@ fn a_rehearsal_at_the_address_of_a_manager_draws_no_worker() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_restore_on_a_removed_manager_finds_the_running_original() {
     let _turn = turn();
     let (nodes, backup) = backed_up(2, 2);
@@ -288,6 +294,7 @@ fn check_copy_is_harmless(nodes: &Nodes) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_node_that_is_newer_than_the_backup_releases_the_address() {
     let _turn = turn();
     let (nodes, backup) = backed_up(2, 1);
@@ -304,6 +311,7 @@ fn a_node_that_is_newer_than_the_backup_releases_the_address() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_manager_that_hears_again_asks_for_the_address_before_it_is_fenced() {
     let _turn = turn();
     let (nodes, backup) = backed_up(2, 1);

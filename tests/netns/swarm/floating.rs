@@ -146,6 +146,7 @@ fn a_drain_hands_the_address_over_and_turns_the_health_check_negative_first() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_handover_waits_for_the_port_in_host_mode_of_a_node_that_has_just_become_active() {
     let _turn = turn();
     let nodes = swarm(2, 1);
@@ -166,6 +167,7 @@ fn a_handover_waits_for_the_port_in_host_mode_of_a_node_that_has_just_become_act
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn the_address_follows_a_port_in_host_mode_and_a_drain_that_cannot_hand_it_over_keeps_the_tasks() {
     let _turn = turn();
     let nodes = swarm(2, 1);
@@ -186,6 +188,7 @@ fn the_address_follows_a_port_in_host_mode_and_a_drain_that_cannot_hand_it_over_
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_node_whose_only_task_has_a_port_in_host_mode_takes_the_address() {
     let _turn = turn();
     let mut nodes = swarm(2, 1);
@@ -259,6 +262,7 @@ fn a_partition_ends_with_one_holder_that_the_clients_know_and_a_deaf_node_takes_
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn the_clients_stay_with_a_returning_node_until_the_manager_counts_its_tasks_again() {
     let _turn = turn();
     let nodes = swarm(2, 1);
@@ -289,6 +293,7 @@ fn the_clients_stay_with_a_returning_node_until_the_manager_counts_its_tasks_aga
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn the_clients_return_to_a_holder_whose_unseen_rival_has_died() {
     let _turn = turn();
     let mut nodes = swarm(2, 1);
@@ -377,6 +382,7 @@ fn a_majority_that_lacks_a_service_takes_the_address_from_the_kernel_of_a_killed
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_holder_sends_no_clients_to_a_node_that_only_others_reach() {
     let _turn = turn();
     let nodes = swarm(3, 1);
@@ -392,6 +398,7 @@ fn a_holder_sends_no_clients_to_a_node_that_only_others_reach() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_node_that_boots_without_tasks_and_peers_leaves_the_address_to_its_holder() {
     let _turn = turn();
     let options = |_| NodeOptions {
@@ -466,6 +473,7 @@ fn with_a_hook_a_node_that_lacks_a_service_takes_the_address_only_when_its_pings
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_holder_that_loses_its_public_side_hands_its_addresses_over() {
     let _turn = turn();
     let bed = Testbed::new(&plan(2)).unwrap();

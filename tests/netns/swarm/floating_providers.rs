@@ -159,6 +159,7 @@ fn the_hook_for_aws_signs_its_call_and_waits_for_the_address() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_hook_is_retried_and_runs_only_on_a_holder_that_sees_its_gateway() {
     let _turn = turn();
     let bed = Testbed::new(&Plan { public: true, ..plan(2) }).unwrap();

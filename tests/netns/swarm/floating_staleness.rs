@@ -10,6 +10,7 @@ use super::slots::docker;
 use super::{IMAGE, TARGET, agree, swarm, turn};
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_holder_that_returns_from_a_minority_leaves_the_connections_of_its_successor_alone() {
     let _turn = turn();
     let nodes = swarm(3, 1);
@@ -33,6 +34,7 @@ fn a_holder_that_returns_from_a_minority_leaves_the_connections_of_its_successor
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_holder_that_loses_the_leader_hands_over_unless_a_service_is_bound_to_it() {
     let _turn = turn();
     let nodes = swarm(3, 1);
@@ -59,6 +61,7 @@ fn until_alone(nodes: &Nodes, at: usize) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_minority_leaves_the_address_to_a_majority_that_answers_for_it() {
     let _turn = turn();
     let mut nodes = swarm(3, 1);

@@ -116,6 +116,7 @@ fn ufw_decides_who_reaches_a_published_port_of_any_kind() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn connections_through_ufw_leave_nothing_in_its_conntrack_table() {
     let _turn = turn();
     let nodes = swarm(2, 1);
@@ -134,6 +135,7 @@ fn connections_through_ufw_leave_nothing_in_its_conntrack_table() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn under_any_rules_of_nftables_a_published_port_is_as_reachable_as_a_program_of_the_host() {
     let _turn = turn();
     let nodes = swarm(2, 1);
@@ -170,6 +172,7 @@ fn under_any_rules_of_nftables_a_published_port_is_as_reachable_as_a_program_of_
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_first_datagram_in_fragments_gets_its_verdict() {
     let _turn = turn();
     let nodes = swarm(2, 1);
@@ -213,6 +216,7 @@ fn a_task_is_a_stranger_to_its_host_unless_the_node_ignores_its_firewall() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_floating_address_leaves_a_node_whose_firewall_closes_its_port() {
     let _turn = turn();
     let nodes = swarm(2, 1);
@@ -225,6 +229,7 @@ fn a_floating_address_leaves_a_node_whose_firewall_closes_its_port() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_tunnel_is_accepted_only_on_an_interface_that_leads_to_its_node() {
     let _turn = turn();
     let nodes = swarm(2, 1);
@@ -254,6 +259,7 @@ fn a_new_swarm_bans_the_metadata_addresses_by_ordinary_rules() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_restriction_that_was_added_by_hand_outlasts_deployments() {
     let _turn = turn();
     let nodes = swarm(1, 1);

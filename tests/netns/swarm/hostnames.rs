@@ -25,6 +25,7 @@ fn a_node_can_be_named_as_soon_as_init_or_join_has_returned() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_renamed_host_keeps_its_tasks_and_its_former_name_for_as_long_as_a_service_uses_that() {
     let _turn = turn();
     let nodes = swarm(2, 1);

@@ -122,6 +122,7 @@ fn programs_of_nodes_keep_their_ports_or_are_named_and_tasks_have_tunnels_of_the
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn nodes_go_on_at_the_addresses_of_new_leases() {
     let _turn = turn();
     let mut nodes = swarm(3, 1);
@@ -159,6 +160,7 @@ fn nodes_go_on_at_the_addresses_of_new_leases() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_manager_behind_a_nat_that_does_not_lead_back_runs_tasks() {
     let _turn = turn();
     let nodes = nodes(1);

@@ -149,6 +149,7 @@ fn check_save_and_prune(nodes: &Nodes, folder: &Path, pinned: &str) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_pull_that_breaks_off_is_reported_and_tried_again_and_outlives_its_daemon() {
     let _turn = turn();
     let bed = Testbed::new(&plan(1)).unwrap_or_else(|error| panic!("{error:#}"));

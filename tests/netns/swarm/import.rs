@@ -244,6 +244,7 @@ fn an_import_refuses_before_it_stops_anything_and_gives_a_failing_group_back() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn an_undo_waits_for_the_writer_that_docker_still_stops() {
     let _turns = turns::<1>();
     let swarm = DockerSwarm::start(1, 1).unwrap();
@@ -262,6 +263,7 @@ fn an_undo_waits_for_the_writer_that_docker_still_stops() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn an_undo_names_what_it_would_drop_and_outlasts_the_removal_of_a_service() {
     let _turns = turns::<1>();
     let swarm = DockerSwarm::start(2, 1).unwrap();
@@ -298,6 +300,7 @@ fn an_undo_names_what_it_would_drop_and_outlasts_the_removal_of_a_service() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn an_undo_fails_while_a_service_crashes_soon_after_each_start() {
     let _turns = turns::<1>();
     let swarm = DockerSwarm::start(1, 1).unwrap();
@@ -319,6 +322,7 @@ fn an_undo_fails_while_a_service_crashes_soon_after_each_start() {
 
 /// Swarm gives up on a task that finds no node after its service was written again.
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn an_undo_starts_a_service_whose_tasks_had_to_wait_for_a_node() {
     let _turns = turns::<1>();
     let swarm = DockerSwarm::start(1, 1).unwrap();
@@ -350,6 +354,7 @@ fn an_undo_starts_a_service_whose_tasks_had_to_wait_for_a_node() {
 
 /// As when the task of an interrupted import is still under way.
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_node_that_joins_during_its_invitation_is_no_obstacle() {
     let _turns = turns::<1>();
     let swarm = DockerSwarm::start(2, 1).unwrap();

@@ -18,6 +18,7 @@ fn layer_sources(swarm: &DockerSwarm) -> BTreeSet<PathBuf> {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_pulled_tag_follows_its_registry_and_any_other_is_pushed() {
     let _turns = turns::<1>();
     let swarm = DockerSwarm::start(1, 1).unwrap();
@@ -63,6 +64,7 @@ fn a_pulled_tag_follows_its_registry_and_any_other_is_pushed() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn the_dry_run_finds_a_tag_that_names_two_images_of_running_tasks() {
     let _turns = turns::<1>();
     let swarm = DockerSwarm::start(1, 1).unwrap();
@@ -81,6 +83,7 @@ fn the_dry_run_finds_a_tag_that_names_two_images_of_running_tasks() {
 
 /// No ZFS is at hand. The cgroup file system has directories, and cannot exchange them either.
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn the_dry_run_finds_a_file_system_that_cannot_exchange_directories() {
     let stuck = |root: &str| {
         let question = json!({"Ports": {}, "Directories": [], "Volumes": ["data"], "DockerRoot": root});

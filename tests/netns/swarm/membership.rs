@@ -71,6 +71,7 @@ fn demote(nodes: &Nodes, at: usize, names: &[&str]) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_leader_that_is_demoted_while_it_is_cut_off_becomes_a_worker() {
     let _turn = turn();
     let nodes = swarm(3, 3);
@@ -112,6 +113,7 @@ fn a_manager_that_gets_no_vote_is_in_no_swarm_and_says_why() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_clone_of_a_worker_gets_no_tasks_and_is_named() {
     let _turn = turn();
     let mut nodes = nodes(3);
@@ -238,6 +240,7 @@ fn nodes_join_change_their_role_and_leave_nothing_behind() {
 
 /// Each new manager has to take the log from one that its first entries call a worker.
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn managers_are_replaced_one_after_another_in_a_young_swarm() {
     let _turn = turn();
     let mut nodes = nodes(3);
@@ -320,6 +323,7 @@ fn gone(nodes: &Nodes, at: usize) -> String {
 
 /// Rented machines have a public card too, and addresses that come late, or are others one day.
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_node_is_where_managers_are_reached_from_and_waits_for_its_address() {
     let _turn = turn();
     let mut nodes = nodes(2);
@@ -372,6 +376,7 @@ fn a_node_is_where_managers_are_reached_from_and_waits_for_its_address() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_worker_that_was_away_while_all_managers_were_replaced_finds_the_new_ones() {
     let _turn = turn();
     let mut nodes = super::swarm(3, 1);

@@ -91,6 +91,7 @@ fn a_volume_has_one_writer(nodes: &Nodes) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_command_outlasts_a_restart_of_the_leader_and_no_cut_output_passes_for_whole() {
     let _turn = turn();
     let mut nodes = swarm(3, 2);

@@ -18,6 +18,7 @@ fn docker(nodes: &Nodes, line: &str) -> String {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn generated_services_see_the_same_as_on_a_real_swarm() {
     let _turn = turn();
     let twin = Command::new(env!("CARGO_BIN_EXE_twin")).args(["1", "14"]).output().unwrap();
@@ -26,6 +27,7 @@ fn generated_services_see_the_same_as_on_a_real_swarm() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn what_users_have_reported_of_swarm_does_not_happen() {
     let _turn = turn();
     let mut nodes = swarm(1, 1);

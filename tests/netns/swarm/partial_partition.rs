@@ -61,6 +61,7 @@ fn the_callers_of_a_database_that_their_node_has_lost_move_or_are_avoided() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn the_address_leaves_a_node_that_has_lost_the_only_task_of_a_published_service() {
     let _turn = turn();
     let nodes = swarm(3, 1);
@@ -76,6 +77,7 @@ fn the_address_leaves_a_node_that_has_lost_the_only_task_of_a_published_service(
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_holder_takes_its_clients_back_from_a_deaf_node_without_a_gateway() {
     let _turn = turn();
     let nodes = swarm(3, 1);
@@ -99,6 +101,7 @@ fn a_holder_takes_its_clients_back_from_a_deaf_node_without_a_gateway() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_node_asks_for_its_neighbours_as_soon_as_its_carrier_is_back() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -138,6 +141,7 @@ fn assert_clients_go_to(nodes: &Nodes, at: usize) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn where_no_side_has_a_majority_the_one_with_the_database_gets_the_address() {
     let _turn = turn();
     let nodes = with_database(3);

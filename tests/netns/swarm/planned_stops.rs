@@ -53,6 +53,7 @@ fn until_listed(nodes: &Nodes, text: &str, times: usize) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn tasks_that_are_dialled_serve_on_together_and_those_behind_a_vip_do_not() {
     let _turn = turn();
     let nodes = swarm(2, 1);
@@ -167,6 +168,7 @@ fn a_new_task_has_its_names_at_once_and_its_clients_when_it_listens_as_the_other
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_service_wakes_while_its_last_task_ignores_its_signal() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -178,6 +180,7 @@ fn a_service_wakes_while_its_last_task_ignores_its_signal() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn the_autoscaler_keeps_the_task_that_works_and_a_health_check_does_not_delay_waking() {
     let _turn = turn();
     let nodes = swarm(1, 1);

@@ -82,6 +82,7 @@ fn a_public_node_joins_only_if_both_can_encrypt_and_then_sends_no_clear_text() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_public_pair_works_under_ufw_and_behind_a_nat_and_through_restarts() {
     let _turn = turn();
     let mut nodes = nodes(2);

@@ -190,6 +190,7 @@ fn tasks_of_a_later_deployment_serve_until_those_of_the_backup_are_healthy() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn tasks_that_have_replaced_those_of_the_backup_are_adopted() {
     let _turn = turn();
     let nodes = swarm(2, 1);

@@ -51,6 +51,7 @@ fn a_database_is_not_pruned_for_a_successor_that_would_lack_its_data() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_dependency_that_fits_no_node_fails_the_deployment_before_its_timeout() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -78,6 +79,7 @@ fn a_crash_on_a_new_volume_does_not_roll_a_database_back_to_the_former_one() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn doctor_advises_against_a_rollback_to_the_former_volume() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -111,6 +113,7 @@ fn a_rollback_gives_a_database_its_former_volume_only_by_number() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_rollback_repeats_no_pause_from_before_a_renaming() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -136,6 +139,7 @@ fn a_service_stays_until_the_migration_of_its_successor_has_run() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_client_reaches_its_server_in_a_renamed_network_before_the_migration_has_run() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -162,6 +166,7 @@ fn a_client_reaches_its_server_in_a_renamed_network_before_the_migration_has_run
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_client_that_rolls_back_task_by_task_joins_the_former_network_first() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -180,6 +185,7 @@ fn a_client_that_rolls_back_task_by_task_joins_the_former_network_first() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn no_rollback_chooses_half_a_deployment() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -214,6 +220,7 @@ fn a_rollback_replaces_no_database_by_one_whose_volume_is_gone() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn rules_allow_a_renamed_client_for_as_long_as_it_stays() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -245,6 +252,7 @@ fn rules_allow_a_renamed_client_for_as_long_as_it_stays() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_service_that_awaits_its_migration_admits_a_renamed_proxy() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -265,6 +273,7 @@ fn a_service_that_awaits_its_migration_admits_a_renamed_proxy() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_rollback_during_a_migration_undoes_that_deployment_alone() {
     let _turn = turn();
     let nodes = swarm(1, 1);

@@ -51,11 +51,13 @@ fn a_database_that_has_stayed_serves_throughout_a_restore() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_database_that_has_restarted_since_the_backup_serves_throughout_a_restore() {
     serves_throughout_a_restore(|nodes, _| drop(docker(nodes, "service update -q --no-resolve-image --force db")));
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_database_that_was_restarting_in_the_backup_serves_throughout_a_restore() {
     serves_throughout_a_restore(|nodes, file| {
         std::fs::remove_file(file).unwrap();
@@ -84,6 +86,7 @@ fn serves_throughout_a_restore(after_backup: fn(&Nodes, &str)) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_database_that_has_stayed_needs_no_release() {
     let _turn = turn();
     let nodes = swarm(2, 1);
@@ -144,11 +147,13 @@ fn a_release_needs_the_volume_that_has_replaced_that_of_the_backup() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_release_outlasts_an_automatic_rollback() {
     outlasts_a_rollback("rollback", |_| {});
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_release_outlasts_a_manual_rollback() {
     outlasts_a_rollback("pause", |nodes| {
         let is_paused = |nodes: &Nodes| Ok(nodes.ask(0, "/services/db")?["UpdateStatus"]["State"] == "paused");
@@ -174,6 +179,7 @@ fn outlasts_a_rollback(failure_action: &str, after_release: fn(&Nodes)) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_release_waits_for_a_node_that_is_newer_than_the_backup() {
     let _turn = turn();
     let nodes = swarm(3, 1);

@@ -19,6 +19,7 @@ fn a_stack_lives_on_the_embedded_runtime() {
 
 /// Its published port answers by another network, or by the one that is there for ports.
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_service_in_an_internal_network_is_reached_from_outside() {
     let _turn = turn();
     let nodes = swarm(2, 1);

@@ -106,6 +106,7 @@ fn check_figures(nodes: &Nodes, visitor: &Netns, vip: IpAddr) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn no_client_ejects_a_replica_and_what_ails_most_ejects_none() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -139,6 +140,7 @@ fn name_on(mut stream: &TcpStream) -> String {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_proxy_reaches_a_sound_replica_at_a_stale_address_and_no_other_caller_does() {
     let _turn = turn();
     let nodes = swarm(2, 1);

@@ -280,6 +280,7 @@ fn a_task_that_has_outlasted_its_successor_stops_after_a_restore_and_the_user_ch
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn the_log_of_a_manager_that_has_missed_a_move_counts_as_a_backup() {
     let _turn = turn();
     let mut nodes = swarm(4, 3);

@@ -109,6 +109,7 @@ fn slow_clients_get_all_that_a_container_wrote_before_its_end() {
 
 /// `docker run` with its client attached, as people look around in a network; at a worker.
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn who_runs_a_container_types_into_it_and_gets_its_exit_code() {
     let _turn = turn();
     let nodes = swarm(2, 1);

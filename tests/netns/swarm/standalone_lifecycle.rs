@@ -58,6 +58,7 @@ fn until_published(nodes: &Nodes) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn containers_start_again_change_networks_and_return_after_a_reboot() {
     harness::process::allow_many_files().unwrap();
     let _turn = turn();
@@ -216,6 +217,7 @@ fn echo(mut stream: &TcpStream, limit: Duration) -> std::io::Result<usize> {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_policy_outlasts_failed_starts_and_a_stop_outlasts_an_unlock() {
     let _turn = turn();
     let mut nodes = swarm(1, 1);

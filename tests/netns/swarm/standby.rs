@@ -184,6 +184,7 @@ fn a_service_outlives_each_host_in_turn_and_its_standby_follows_drains_and_moves
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_standby_on_a_full_disk_stays_whole_and_is_reported() {
     let _turn = turn();
     let nodes = start(FileSystem::Ext4, 160_000);
@@ -250,6 +251,7 @@ fn until_phase(nodes: &Nodes, phase: Phase) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn two_missed_pauses_give_large_files_baselines_and_the_standby_goes_on() {
     let _turn = turn();
     let nodes = start(FileSystem::Btrfs, 160_000);

@@ -63,6 +63,7 @@ fn the_next_leader_finishes_and_rolls_back_without_a_client() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_later_deployment_supersedes_and_a_broken_ssh_session_is_opened_again() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -79,6 +80,7 @@ fn a_later_deployment_supersedes_and_a_broken_ssh_session_is_opened_again() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn meshctl_drives_the_same_planner_against_docker_swarm() {
     let _turn = turn();
     let nodes = swarm(1, 1);

@@ -57,6 +57,7 @@ fn the_root_is_rotated_under_traffic_past_a_lost_leader_and_nodes_that_were_away
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_swarm_that_was_off_until_all_its_certificates_had_ended_comes_back_by_itself() {
     let _turn = turn();
     let bed = Testbed::new(&plan(3)).unwrap_or_else(|error| panic!("{error:#}"));

@@ -9,6 +9,7 @@ use super::turns;
 const IMAGE: &str = "localhost/shell:1";
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn bulk_data_travels_plain_without_a_setting_and_a_closed_port_is_no_warning() {
     let _turns = turns::<1>();
     let plan = Plan { wire: Wire::Virtio, ..Plan::default() };

@@ -57,6 +57,7 @@ fn nodes_avoid_a_closed_tunnel_and_name_its_ends() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn readers_get_an_error_once_their_task_is_replaced_and_its_host_is_silent() {
     let _turn = turn();
     let mut nodes = swarm(2, 1);
@@ -76,6 +77,7 @@ fn readers_get_an_error_once_their_task_is_replaced_and_its_host_is_silent() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn an_address_goes_to_the_node_that_has_more_ports_in_host_mode_and_stays_if_none_has_all() {
     let _turn = turn();
     let nodes = swarm(2, 1);

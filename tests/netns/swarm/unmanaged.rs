@@ -35,6 +35,7 @@ fn running(nodes: &Nodes, at: usize, service: &str) -> usize {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn without_a_manager_restarted_daemons_keep_their_traffic_and_avoid_dead_nodes_and_ended_tasks() {
     let _turn = turn();
     let mut nodes = swarm(3, 1);
@@ -177,6 +178,7 @@ fn a_node_restarts_its_tasks_while_the_manager_is_away_and_that_keeps_them() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_node_starts_the_successor_of_a_task_that_a_dead_manager_has_stopped() {
     let _turn = turn();
     let mut nodes = swarm(2, 1);
@@ -243,6 +245,7 @@ fn a_node_that_is_cut_off_restarts_no_writer_that_the_managers_replace() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_node_that_returns_from_a_partition_keeps_the_tasks_that_nothing_has_replaced() {
     let _turn = turn();
     let nodes = swarm(2, 1);

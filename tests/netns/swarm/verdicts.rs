@@ -72,6 +72,7 @@ fn an_exit_with_0_completes_a_one_shot_service_and_fails_a_server() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn the_next_release_of_a_one_shot_service_is_watched_too() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -81,6 +82,7 @@ fn the_next_release_of_a_one_shot_service_is_watched_too() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_service_that_others_need_fails_without_a_task() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -155,6 +157,7 @@ fn a_migration_runs_for_each_release_and_to_its_end() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_scheduled_job_stays_paused_and_does_not_run_for_a_label() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -173,6 +176,7 @@ fn a_scheduled_job_stays_paused_and_does_not_run_for_a_label() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_scheduled_job_without_an_address_has_not_converged() {
     let _turn = turn();
     let nodes = swarm(1, 1);

@@ -220,6 +220,7 @@ fn a_prune_on_the_target_spares_what_a_move_brings() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn two_hosts_that_are_retired_at_once_keep_no_data() {
     let _turn = turn();
     let nodes = swarm(3, 1);

@@ -47,8 +47,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 /// More timeouts than this in one run are no accident, and none of them is repeated.
 const MAX_REPETITIONS: usize = 5;
 
-/// The same with `--long`, where the layer netns takes most of an hour.
-const LONG_COMMAND_TIMEOUT: Duration = Duration::from_secs(120 * 60);
+/// The same with `--long`, where the layer netns takes hours.
+const LONG_COMMAND_TIMEOUT: Duration = Duration::from_secs(240 * 60);
 
 /// Arguments of `cargo xtask test`.
 #[derive(Args, Default)]
@@ -59,7 +59,7 @@ pub(crate) struct Test {
     /// Report changes to the machine without failing; for machines that others use too.
     #[arg(long)]
     shared_machine: bool,
-    /// Run each layer whole, and also the tests that take minutes each. Use it after changing the code they cover.
+    /// Run each layer whole, and also the slow tests and variants. Use it after changing the code they cover.
     #[arg(long)]
     long: bool,
     #[command(flatten)]

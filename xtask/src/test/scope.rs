@@ -9,7 +9,7 @@ pub(super) enum Scope {
     Rest,
     /// All tests that are not ignored.
     Whole,
-    /// Also those that take minutes each.
+    /// Also the slow ones and the variants.
     Long,
 }
 

@@ -3,6 +3,7 @@
 use super::{APP, Site, USER, turn};
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn shepherd_updates_a_service_only_when_its_tag_has_moved() {
     let _turn = turn();
     let site = Site::start(1);

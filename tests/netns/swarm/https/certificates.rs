@@ -103,6 +103,7 @@ fn self_signed(name: &str, days: u64) -> [String; 2] {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_user_supplies_a_wildcard_as_secrets_and_is_warned_before_it_ends() {
     let _turn = turn();
     let arguments = vec![format!("--metrics-addr=0.0.0.0:{METRICS_PORT}")];

@@ -133,6 +133,7 @@ fn wrong_changes_are_refused(web: &Web) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn sites_that_come_and_go_cut_no_request_and_no_websocket_of_another() {
     let _turn = turn();
     let Some(mut web) = Web::start(2) else { return };

@@ -31,6 +31,7 @@ fn no_request_is_lost_in_an_update_of_a_program_that_exits_at_once() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn an_update_fails_if_every_firewall_has_closed_the_site_since() {
     let _turn = turn();
     let Some(web) = Web::start(1) else { return };
@@ -41,6 +42,7 @@ fn an_update_fails_if_every_firewall_has_closed_the_site_since() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_request_that_waits_for_a_task_outlasts_the_changes_of_all_sites() {
     let _turn = turn();
     let Some(web) = Web::start(1) else { return };
@@ -67,6 +69,7 @@ fn a_request_that_waits_for_a_task_outlasts_the_changes_of_all_sites() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_site_moves_to_another_service_of_its_stack_without_a_lost_request() {
     let _turn = turn();
     let Some(web) = Web::start(1) else { return };
@@ -85,6 +88,7 @@ fn a_site_moves_to_another_service_of_its_stack_without_a_lost_request() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_release_that_answers_errors_is_rolled_back_and_each_replica_is_counted() {
     let _turn = turn();
     let Some(web) = Web::start(1) else { return };
@@ -123,6 +127,7 @@ fn a_release_that_answers_errors_is_rolled_back_and_each_replica_is_counted() {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn a_sick_replica_gets_no_request_and_a_sleeping_service_wakes() {
     let _turn = turn();
     let Some(web) = Web::start(2) else { return };

@@ -85,6 +85,7 @@ fn databases_recover(file_system: FileSystem, instants: usize) {
 }
 
 #[test]
+#[ignore = "is slow: `cargo xtask test netns --long`"]
 fn databases_recover_from_instants_on_each_file_system() {
     [FileSystem::Ext4, FileSystem::Xfs, FileSystem::Btrfs].into_iter().for_each(|kind| databases_recover(kind, 3));
 }
