@@ -110,6 +110,9 @@ fn deploy(side: &Side, victim: usize, spare: usize) -> Result<()> {
     };
     allow(&|at| at == victim)?;
     side.create("db", 1, &format!("--mount source=data,target=/data {IMAGE}"))?;
+    // A replica with an empty volume is free to move.
+    let database = side.docker(victim, "ps -q -f name=^db")?;
+    side.docker(victim, &format!("cp /etc/passwd {database}:/data/rows"))?;
     side.create("job", 1, &format!("--mode replicated-job {IMAGE}"))?;
     allow(&|at| at != spare && at != CLIENT)?;
     side.create("web", 3, IMAGE)?;
