@@ -210,11 +210,14 @@ pub(crate) fn single(program: &Program, script: &Script, packets: u32) -> Result
     Ok(Run { ns: crate::stats::median(&times), action })
 }
 
-/// Writes the first element of a per-CPU array.
+/// Writes every element of a per-CPU array.
 pub(crate) fn set_per_cpu<V: Pod>(ebpf: &mut Ebpf, name: &'static str, value: V) -> Result<()> {
     let mut array: PerCpuArray<_, V> = ebpf.map_mut(name).context(name)?.try_into()?;
     let cpus = aya::util::nr_cpus().map_err(|(_, error)| error)?;
-    Ok(array.set(0, vec![value; cpus].try_into()?, 0)?)
+    for index in 0..array.len() {
+        array.set(index, vec![value; cpus].try_into()?, 0)?;
+    }
+    Ok(())
 }
 
 /// A second handle of a loaded program.
