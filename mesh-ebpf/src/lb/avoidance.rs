@@ -20,10 +20,14 @@ static UNKNOWN: Waits = Waits::ZERO;
 #[inline(never)]
 #[unsafe(no_mangle)]
 pub(super) extern "C" fn avoid_backend(first: u32) -> u32 {
+    // Asked first, so that the SYNs of a flood cost no hash lookup and no clock read.
+    if flood::is_over_limit() {
+        return first;
+    }
     let Some(ctx) = PacketContext::current() else { return first };
     let Some(own) = responses_of(ctx, first).filter(|own| own.waits.since != 0) else { return first };
     let now = responses::now();
-    if !own.waits.is_behind(now) || flood::is_over_limit() {
+    if !own.waits.is_behind(now) {
         return first;
     }
     let second = other_backend(first, 0);
