@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use harness::Packet;
 use harness::packet::tcp;
 use harness::prog_test_run::{Action, Hook};
+use mesh_common::flow::NewFlowRate;
+use mesh_common::limits::NEW_FLOWS_PER_SECOND;
 use mesh_daemon::datapath::balancing::Balancing;
 
 use crate::fixtures::{
@@ -160,4 +162,18 @@ fn maglev_keeps_to_its_slots_and_refusals_at_one_port_move_no_client_of_another(
         }
     }
     assert!(by_slot.iter().all(|(port, task)| Client::Task.sends(&site, *port, Packet::syn) == End::Task(*task)));
+}
+
+#[test]
+fn above_the_flood_limit_connections_keep_to_their_slots() {
+    let (tasks, client) = ([web(1, SICK), web(2, 22)], Client::Outside(0));
+    let by_slot = client.opens(&site(Balancing::Maglev, &tasks));
+
+    let site = site(Balancing::Adaptive, &tasks);
+    assert_ne!(client.opens(&site), by_slot, "the sick task is avoided before the flood");
+    let flood = NewFlowRate { flows: u64::from(NEW_FLOWS_PER_SECOND) + 1, second: u32::MAX, jiffies: 0 };
+    site.nodes[0].set_new_flow_rate(flood).unwrap();
+    for (port, task) in by_slot {
+        assert_eq!(client.sends(&site, port, Packet::syn), End::Task(task), "{port}");
+    }
 }
