@@ -160,7 +160,8 @@ fn measure(worlds: &[(&'static str, World)], rows: &[Vec<Row>], rounds: usize) -
 fn markdown(link: Link, rows: &[Row], figures: &Figures) -> String {
     let ratios = [("mesh", "Swarm"), ("XDP", "Swarm"), ("released", "Swarm"), ("mesh", "hosts")];
     let ratios = [&ratios[..], &[("mesh", "VXLAN"), ("ufw", "mesh")]].concat();
-    let ratios = Vec::from_iter(ratios.into_iter().filter(|(name, _)| figures.keys().any(|(_, world)| world == name)));
+    let is_measured = |name: &str| figures.keys().any(|(_, world)| *world == name);
+    let ratios = Vec::from_iter(ratios.into_iter().filter(|(above, below)| is_measured(above) && is_measured(below)));
     let titles = String::from_iter(ratios.iter().map(|(above, below)| format!(" {above} / {below} |")));
     let mut text = format!("| wire `{}` | Swarm |{titles}\n|---|---|{}\n", link.name(), "---|".repeat(ratios.len()));
     for row in rows.iter().map(title) {
