@@ -19,6 +19,7 @@ use mesh_daemon::model::id::{ClusterId, NodeId, ServiceId, TaskId};
 use mesh_daemon::model::meta::{Annotations, Version};
 use mesh_daemon::model::node::{Node, Role};
 use mesh_daemon::model::service::{Service, ServiceMode, ServiceSpec};
+use mesh_daemon::model::silence::HEARTBEAT_INTERVAL;
 use mesh_daemon::model::state::TaskState;
 use mesh_daemon::runtime::fake::{FakeRuntime, Script};
 use mesh_daemon::runtime::{Container, ContainerId, Containers as _};
@@ -55,6 +56,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Row>> {
         }
         until(&store, |view| running(view, None) == tasks).await.context("tasks run")?;
         let placed = begun.elapsed();
+        ensure!(store.view().tasks().len() == tasks, "the leader has replaced tasks of nodes that are up");
         let memory = resident()?.saturating_sub(before);
         let lost = NodeId::from_u128(1);
         ensure!(running(&store.view(), Some(lost)) > 0, "the node that is to be lost has no tasks");
@@ -211,37 +213,54 @@ async fn session(dispatcher: Dispatcher, node: NodeId) -> Result<()> {
     let hello = Hello { description: serde_json::to_vec(&Announcement::default())?.into(), ..Hello::default() };
     up.send(AgentMessage::Hello(hello)).await?;
     let upward: Stream<AgentMessage> = futures_util::stream::poll_fn(move |cx| sent.poll_recv(cx)).map(Ok).boxed();
-    let mut down = dispatcher.session(caller, upward).await?;
-    let runtime = FakeRuntime::new(Timestamp::now(), Box::new(|_| Script::default()));
-    let mut heartbeat = tokio::time::interval(Duration::from_secs(1));
-    let mut batch = 0;
-    loop {
-        tokio::select! {
-            said = down.next() => match said.transpose()? {
-                None => return Ok(()),
-                Some(ManagerMessage::Assignments { version, body, .. }) => {
-                    let news: Batch = serde_json::from_slice(&body)?;
-                    let mut report = Report::default();
-                    for item in news.set {
-                        if let Item::Task(assigned) = item
-                            && let Some(state) = apply_desired_state(&runtime, &assigned).await?
-                        {
-                            let mut status = assigned.task.status.clone();
-                            (status.state, status.timestamp) = (state, Timestamp::now());
-                            report.statuses.push((assigned.task.id, status));
-                        }
-                    }
-                    if !report.statuses.is_empty() {
-                        batch += 1;
-                        up.send(AgentMessage::Statuses { batch, body: serde_json::to_vec(&report)?.into() }).await?;
-                    }
-                    up.send(AgentMessage::Applied(version)).await?;
-                }
-                Some(_) => {}
-            },
-            _ = heartbeat.tick() => up.send(AgentMessage::Heartbeat).await?,
+    let down = dispatcher.session(caller, upward).await?;
+    let (received, batches) = mpsc::unbounded_channel();
+    // On a busy machine, one batch can take longer than the leader waits for a heartbeat.
+    tokio::select! {
+        ended = listen(down, received) => ended,
+        ended = send_heartbeats(&up) => ended,
+        ended = run_tasks(batches, &up) => ended,
+    }
+}
+
+/// Passes each batch on with its version. The leader reads a node's messages only while this polls its session.
+async fn listen(mut down: Stream<ManagerMessage>, received: mpsc::UnboundedSender<(u64, Batch)>) -> Result<()> {
+    while let Some(message) = down.next().await.transpose()? {
+        if let ManagerMessage::Assignments { version, body, .. } = message {
+            received.send((version, serde_json::from_slice(&body)?))?;
         }
     }
+    Ok(())
+}
+
+async fn send_heartbeats(up: &mpsc::Sender<AgentMessage>) -> Result<()> {
+    loop {
+        up.send(AgentMessage::Heartbeat).await?;
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+    }
+}
+
+async fn run_tasks(mut batches: mpsc::UnboundedReceiver<(u64, Batch)>, up: &mpsc::Sender<AgentMessage>) -> Result<()> {
+    let runtime = FakeRuntime::new(Timestamp::now(), Box::new(|_| Script::default()));
+    let mut batch = 0;
+    while let Some((version, news)) = batches.recv().await {
+        let mut report = Report::default();
+        for item in news.set {
+            if let Item::Task(assigned) = item
+                && let Some(state) = apply_desired_state(&runtime, &assigned).await?
+            {
+                let mut status = assigned.task.status.clone();
+                (status.state, status.timestamp) = (state, Timestamp::now());
+                report.statuses.push((assigned.task.id, status));
+            }
+        }
+        if !report.statuses.is_empty() {
+            batch += 1;
+            up.send(AgentMessage::Statuses { batch, body: serde_json::to_vec(&report)?.into() }).await?;
+        }
+        up.send(AgentMessage::Applied(version)).await?;
+    }
+    Ok(())
 }
 
 /// Does what is wanted of a task; its new state, if it has one.
