@@ -48,9 +48,18 @@ pub fn bypass_page_cache(at: &Path) -> Result<()> {
 }
 
 /// Shuts a file system of [`mount_new`] down without a flush, and mounts it again.
-pub(crate) fn lose_unsynced(at: &Path) -> Result<()> {
-    let (file, script) =
-        (at.with_extension("disk"), r#"xfs_io -x -c shutdown "$1" && umount -R "$1" && mount -o loop "$0" "$1""#);
+///
+/// While another test's mount namespace keeps it alive, a new mount would reuse it and fail every access. The removal of the
+/// mount point unmounts it in all namespaces, and its loop device goes last.
+pub fn lose_unsynced(at: &Path) -> Result<()> {
+    let file = at.with_extension("disk");
+    let script = r#"set -e
+        xfs_io -x -c shutdown "$1"
+        umount -R "$1"
+        rmdir "$1"
+        while [ -n "$(losetup --associated "$0")" ]; do sleep 0.05; done
+        mkdir "$1"
+        mount -o loop "$0" "$1""#;
     Cmd::new(None, ["sh".as_ref(), "-c".as_ref(), script.as_ref(), file.as_os_str(), at.as_os_str()]).run().map(drop)
 }
 

@@ -1,5 +1,6 @@
 //! Tests of the testbed itself, on which the other tests rely.
 
+mod disks;
 mod lifetime;
 mod programs;
 mod wire;
