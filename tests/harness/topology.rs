@@ -201,6 +201,15 @@ impl Testbed {
         self.nodes.iter().chain(&self.clients)
     }
 
+    /// Passes the IPv4 frames of the wire through the iptables of its namespace.
+    pub fn filter_wire(&self) -> Result<()> {
+        let key = "net/bridge/bridge-nf-call-iptables";
+        if !Path::new("/proc/sys").join(key).exists() {
+            self.wire.run(["modprobe", "br_netfilter"])?;
+        }
+        self.wire.sysctl(key, "1")
+    }
+
     fn make(&self, plan: &Plan) -> Result<()> {
         make_namespaces(&std::iter::once(&self.wire).chain(self.hosts().map(|host| &host.ns)).collect::<Vec<_>>())?;
         // The bridge and its ports carry frames only; they must not speak IPv6 themselves.

@@ -145,9 +145,8 @@ fn a_connection_outlasts_a_restart_a_lost_context_and_a_change_of_the_setting() 
 
 /// Filters the wire, in which conntrack sees all frames.
 fn firewall(cluster: &Cluster, rule: &str) {
-    let wire = &cluster.bed.wire;
-    wire.sysctl("net/bridge/bridge-nf-call-iptables", "1").unwrap();
-    wire.run(format!("iptables -A FORWARD {rule}").split(' ')).unwrap();
+    cluster.bed.filter_wire().unwrap();
+    cluster.bed.wire.run(format!("iptables -A FORWARD {rule}").split(' ')).unwrap();
 }
 
 #[test]
@@ -218,7 +217,7 @@ fn a_nat_cannot_lead_a_frame_to_the_context_of_another_connection() {
         u32::from(tso::FIRST_PORT) + tso::slot(u32::from_ne_bytes(ports.concat().try_into().unwrap()))
     };
     let (wire, port) = (&cluster.bed.wire, port_of(&first));
-    wire.sysctl("net/bridge/bridge-nf-call-iptables", "1").unwrap();
+    cluster.bed.filter_wire().unwrap();
     let rule = format!("iptables -t nat -A POSTROUTING -p tcp --dport 4789 -j SNAT --to-source :{port}");
     wire.run(rule.split(' ')).unwrap();
     let second = std::iter::repeat_with(open).find(|it| port_of(it) != port);

@@ -43,7 +43,7 @@ fn bulk_data_travels_plain_without_a_setting_and_a_closed_port_is_no_warning() {
 
     nodes.until("frames leave plain", |_| Ok(sent() > 100)).unwrap();
     assert!(meshctl("doctor").contains("so bulk transfers use plain TCP"));
-    nodes.bed.wire.sysctl("net/bridge/bridge-nf-call-iptables", "1").unwrap();
+    nodes.bed.filter_wire().unwrap();
     nodes.bed.wire.run(words("iptables -A FORWARD -p tcp --dport 4789 -j DROP")).unwrap();
     let is_named = |_: &Nodes| Ok(sent() > 0 && meshctl("doctor").contains("plain TCP does not reach 192.0.2.2"));
     nodes.until("doctor names the closed port", is_named).unwrap();
