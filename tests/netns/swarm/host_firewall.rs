@@ -127,8 +127,12 @@ fn connections_through_ufw_leave_nothing_in_its_conntrack_table() {
         ask(&nodes.bed.clients[0].ns, Transport::Tcp, to, INGRESS).unwrap_or_else(|error| panic!("{at}: {error:#}"));
     }
     for node in &nodes.nodes {
-        let count = node.ns().run(["cat", "/proc/sys/net/netfilter/nf_conntrack_count"]).unwrap().stdout;
-        assert!(count.trim().parse::<u32>().unwrap() < 50, "{count}");
+        // `nf_conntrack_count` would include entries that have expired.
+        let table = node.ns().run(["conntrack", "--dump"]).unwrap().stdout;
+        let is_of_client = |entry: &str| entry.starts_with("tcp") && entry.contains(&format!("dport={INGRESS} "));
+        assert!(!table.lines().any(is_of_client), "{table}");
+        // The node's tunnel probes account for up to 30: one a second, each tracked for 30 s.
+        assert!((1..50).contains(&table.lines().count()), "{table}");
         let counters = node.dump("COUNTERS").unwrap();
         assert!(counters.iter().any(|row| row["name"] == "FirewallAsked" && row["count"] != 0), "{counters:?}");
     }

@@ -90,6 +90,8 @@ const PACKAGES: &[(Purpose, &[Package])] = &[
             ),
             package("nftables", "/usr/sbin/nft", "tests cut links one way; the baseline that benchmarks compare with"),
             package("ufw", "/usr/sbin/ufw", "tests and benchmarks run it in their own namespaces"),
+            package("kmod", "/bin/kmod", "tests load br_netfilter to filter the wire"),
+            package("conntrack", "/usr/sbin/conntrack", "a test lists what the host's firewall tracks"),
             package("iperf3", "/usr/bin/iperf3", "tests and benchmarks generate bulk traffic"),
             package("crun", "/usr/bin/crun", "a second OCI runtime for tests"),
             package("busybox-static", "/bin/busybox", "tests build shell images without a registry"),
