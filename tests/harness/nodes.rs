@@ -27,6 +27,8 @@ use crate::{Netns, api, program};
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for a change to become visible to the docker CLI on a busy machine.
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same in an emulator, where the verifier alone can take a minute before a node's first task starts.
+const EMULATED_CONVERGE_TIMEOUT: Duration = Duration::from_mins(4);
 /// The interval between polls with the docker CLI.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The API version of the recorded docker CLI.
@@ -171,9 +173,11 @@ impl Nodes {
 
     /// Waits until a condition holds; a timeout reports all daemon logs.
     pub fn until(&self, what: &str, mut so: impl FnMut(&Self) -> Result<bool>) -> Result<Duration> {
+        let is_emulated = std::env::var_os("MESH_EMULATED").is_some();
+        let limit = if is_emulated { EMULATED_CONVERGE_TIMEOUT } else { CONVERGE_TIMEOUT };
         let begun = Instant::now();
         let mut last = None;
-        while begun.elapsed() < CONVERGE_TIMEOUT {
+        while begun.elapsed() < limit {
             let look = Instant::now();
             match so(self) {
                 Ok(true) => return Ok(begun.elapsed()),
@@ -183,7 +187,7 @@ impl Nodes {
             // To start a docker command takes a processor about as long as that.
             std::thread::sleep(POLL_INTERVAL.max(2 * look.elapsed()));
         }
-        let mut message = format!("not within {CONVERGE_TIMEOUT:?}: {what}");
+        let mut message = format!("not within {limit:?}: {what}");
         if let Some(error) = last {
             message += &format!("\nlast error: {error:#}");
         }

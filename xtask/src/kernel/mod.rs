@@ -83,7 +83,8 @@ impl Kernel {
         let folder = env::current_dir().context("find the current folder")?;
         let variables = env::vars_os().map(|(name, value)| [name, value].join("=".as_ref()));
         let mut line = Command::new("env");
-        line.arg("--ignore-environment").arg("--chdir").arg(folder).args(variables).args(&self.command);
+        line.arg("--ignore-environment").arg("--chdir").arg(folder).args(variables);
+        line.arg("MESH_EMULATED=1").args(&self.command);
         Ok(command::shell_line(&line))
     }
 }
