@@ -2,14 +2,11 @@
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, UdpSocket};
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::thread;
-use std::time::Duration;
 
 use harness::clients::ask;
 use harness::nodes::{NodeOptions, Nodes};
 use harness::vpn::{DEVICE, Vpn};
-use harness::{Testbed, Transport};
+use harness::{Netns, Testbed, Transport};
 
 use super::host_firewall::drops;
 use super::{IMAGE, NAMED, TARGET, assert_served, image, is_served, names, patiently, plan, turn, until_ready};
@@ -17,7 +14,6 @@ use super::{IMAGE, NAMED, TARGET, assert_served, image, is_served, names, patien
 const PORT: u16 = 8080;
 const VXLAN_PORT: u16 = 4789;
 const SUBNET: &str = "10.62.0.0/24";
-const SEND_INTERVAL: Duration = Duration::from_millis(20);
 
 #[test]
 fn nodes_that_a_vpn_joins_serve_and_talk() {
@@ -36,9 +32,8 @@ fn nodes_that_a_vpn_joins_serve_and_talk() {
     nodes.docker(0, &["network", "create", "-d", "overlay", "net"]).unwrap();
     let (tcp, udp) = (format!("{PORT}:{TARGET}"), format!("{PORT}:{TARGET}/udp"));
     let create = ["service", "create", "-d", "-q", "--name", "web", "--network", "net", "--replicas", "2"];
-    nodes
-        .docker(0, &[&create[..], &["-p", &tcp, "-p", &udp], &NAMED, &["--no-resolve-image", IMAGE]].concat())
-        .unwrap();
+    let options = ["--replicas-max-per-node", "1", "-p", &tcp, "-p", &udp];
+    nodes.docker(0, &[&create[..], &options, &NAMED, &["--no-resolve-image", IMAGE]].concat()).unwrap();
     patiently(&nodes, "both tasks run", |nodes| Ok(nodes.running(0, "web")?.len() == 2));
     // Clients come by the card, and half of them are led through the VPN.
     nodes.until("both tasks are reached", |nodes| Ok(is_served(nodes, &[0, 1], PORT, &names(2)))).unwrap();
@@ -63,34 +58,30 @@ fn nodes_that_a_vpn_joins_serve_and_talk() {
 
 /// The second node, whose address is `own`, loses the VPN's route, and later that address. The router listens at the address of its `peer`.
 fn assert_no_tunnel_bypasses_the_vpn(nodes: &Nodes, own: Ipv4Addr, peer: Ipv4Addr) {
-    let (host, router) = (&nodes.nodes[1].host, &nodes.bed.outside);
+    let node = &nodes.nodes[1];
+    let (host, router) = (&node.host, &nodes.bed.outside);
     router.ip(&[format!("addr add {peer}/32 dev lo")]).unwrap();
     router.sysctl("net/ipv4/conf/all/rp_filter", "0").unwrap();
     let listener = router.enter(|| UdpSocket::bind((peer, VXLAN_PORT))).unwrap().unwrap();
     listener.set_nonblocking(true).unwrap();
-    // Each socket is a new flow, and some go to the task of the first node.
-    let outsider = &nodes.bed.clients[0].ns;
-    let send = || {
-        let client = outsider.enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
-        anyhow::Ok(client.send_to(b"secret", (host.ip4, PORT))?)
-    };
+    // A service stops leading to the task of a silent node within a second. The task's own address leads there throughout.
+    let id = nodes.docker(0, &["ps", "-q"]).unwrap();
+    let inspect = ["inspect", "--format", "{{.NetworkSettings.Networks.net.IPAddress}}", &id];
+    let remote_task: Ipv4Addr = nodes.docker(0, &inspect).unwrap().parse().unwrap();
     let losses = [
         (format!("route flush dev {DEVICE}"), format!("route add {SUBNET} dev {DEVICE}")),
         (format!("addr del {own}/24 dev {DEVICE}"), format!("addr add {own}/24 dev {DEVICE}")),
     ];
     for (loss, repair) in losses {
+        let task = Netns::at(&node.spaces().unwrap()[0]);
+        let sender = task.enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))).unwrap().unwrap();
         let before = drops(nodes, 1, "NoNeighbour");
-        // The node stops sending to its silent peer within two seconds, so the datagrams must be under way already.
-        thread::scope(|scope| {
-            let (_lasts, ended) = mpsc::channel::<()>();
-            scope.spawn(move || {
-                while ended.recv_timeout(SEND_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                    send().unwrap();
-                }
-            });
-            host.ns.ip(std::slice::from_ref(&loss)).unwrap();
-            nodes.until_safe(&loss, |nodes| Ok(drops(nodes, 1, "NoNeighbour") > before + 2)).unwrap();
-        });
+        host.ns.ip(std::slice::from_ref(&loss)).unwrap();
+        let is_dropped = |nodes: &Nodes| {
+            sender.send_to(b"secret", (remote_task, TARGET))?;
+            Ok(drops(nodes, 1, "NoNeighbour") > before + 2)
+        };
+        nodes.until_safe(&loss, is_dropped).unwrap();
         assert_eq!(listener.recv(&mut [0; 1500]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock), "{loss}");
         host.ns.ip(&[repair]).unwrap();
         patiently(nodes, "both tasks are reached again", |nodes| Ok(is_served(nodes, &[0, 1], PORT, &names(2))));
