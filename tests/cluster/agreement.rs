@@ -45,6 +45,7 @@ fn desired(nodes: usize, me: usize, tasks: &[Task]) -> Desired {
         draining,
         drain_until: None,
         is_silent: false,
+        is_starting: false,
         ports: Vec::new(),
         weight: 1,
     };

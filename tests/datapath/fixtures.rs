@@ -444,6 +444,7 @@ fn endpoint(at: usize, task: &Task, me: usize) -> Endpoint {
         draining: task.draining,
         drain_until: None,
         is_silent: false,
+        is_starting: false,
         ports: Vec::new(),
         weight: task.weight,
     }

@@ -255,6 +255,7 @@ fn local(task: &Task, link: &str, service: &str) -> Result<Endpoint> {
         draining: false,
         drain_until: None,
         is_silent: false,
+        is_starting: false,
         ports: Vec::new(),
         weight: 1,
     })
@@ -275,6 +276,7 @@ fn far(number: u32, service: String) -> Endpoint {
         draining: false,
         drain_until: None,
         is_silent: false,
+        is_starting: false,
         ports: Vec::new(),
         weight: 1,
     }

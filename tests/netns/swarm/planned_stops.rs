@@ -1,12 +1,13 @@
 //! A task gets clients once it can answer them, and its signal once it has.
 
 use std::io::{Read as _, Write as _};
-use std::net::{IpAddr, TcpStream};
-use std::time::Duration;
+use std::net::{IpAddr, Ipv4Addr, TcpStream};
+use std::time::{Duration, Instant};
 
 use harness::clients::{ask, connect};
-use harness::nodes::Nodes;
+use harness::nodes::{Node, Nodes};
 use harness::{Netns, Transport};
+use mesh_daemon::datapath::Pins;
 
 use super::floating::{PORT, talk};
 use super::slots::docker;
@@ -165,6 +166,38 @@ fn a_new_task_has_its_names_at_once_and_its_clients_when_it_listens_as_the_other
     (0..20).for_each(|_| assert_eq!(ask(&visitor, Transport::Tcp, vip, TARGET).unwrap().name, "web1"));
     drop(open(&visitor, second, 9100));
     nodes.until_running(0, "web", 2).unwrap();
+}
+
+#[test]
+fn a_new_task_gets_no_clients_while_the_data_path_of_its_node_lags() {
+    const LAG: Duration = Duration::from_secs(4);
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    docker(&nodes, "network create -d overlay net");
+    let script = "[ $SLOT = 1 ] || nc -l -p 9100 -e sh -c true; exec /whoami";
+    create(&nodes, &format!("-e SLOT={{{{.Task.Slot}}}} --replicas-max-per-node 1 -p {PORT}:{TARGET}"), script, 1);
+    let is_idle = |node: &&Node| node.spaces().unwrap().is_empty();
+    let lagging = nodes.nodes.iter().find(is_idle).unwrap();
+    let other = nodes.nodes.iter().find(|node| !is_idle(node)).unwrap();
+    let ask_other = || ask(&nodes.bed.clients[0].ns, Transport::Tcp, other.host.ip4, PORT).map(|seen| seen.name);
+    docker(&nodes, "service scale -d web=2");
+    until_listed(&nodes, "waits for its port 7000", 1);
+
+    // The daemon cannot write a frozen map, so the data path does not learn that the task listens.
+    let endpoints = Pins::new(lagging.pins.clone()).maps().join("ENDPOINTS");
+    lagging.ns().command(["bpftool", "map", "freeze", "pinned", &endpoints.to_string_lossy()]).run().unwrap();
+    let (task, loopback) = (Netns::at(&lagging.spaces().unwrap()[0]), Ipv4Addr::LOCALHOST);
+    drop(open(&task, loopback.into(), 9100));
+    nodes.until("the task listens", |_| Ok(ask(&task, Transport::Tcp, loopback, TARGET).is_ok())).unwrap();
+    let (first, begun) = (ask_other().unwrap(), Instant::now());
+    while begun.elapsed() < LAG {
+        assert_eq!(ask_other().unwrap(), first);
+        std::thread::sleep(Duration::from_millis(20));
+    }
+
+    // The daemon makes new maps once the pins are gone.
+    mesh_daemon::tree::remove(&lagging.pins).unwrap();
+    nodes.until("the new task has clients", |_| Ok(ask_other()? != first)).unwrap();
 }
 
 #[test]

@@ -128,9 +128,9 @@ impl DatapathDriver {
                 match done {
                     Ok(()) => {
                         last_error.clear();
-                        let links = desired.endpoints().filter_map(|endpoint| {
-                            endpoint.link.clone().map(|link| (link, endpoint.service.is_some()))
-                        });
+                        let links = desired
+                            .endpoints()
+                            .filter_map(|endpoint| endpoint.link.clone().map(|link| (link, !endpoint.is_starting)));
                         let egress =
                             desired.node.egress.iter().find(|rules| rules.links.is_none()).cloned().unwrap_or_default();
                         let firewall =

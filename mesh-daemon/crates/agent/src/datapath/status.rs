@@ -12,7 +12,7 @@ pub type MapUsage = (&'static str, usize, u32);
 /// What the data path has applied.
 #[derive(Clone, Default)]
 pub(crate) struct DatapathStatus {
-    /// The links of tasks, and whether each is a service backend. None until the first reconcile.
+    /// The links of tasks, and whether the task of each was known to accept connections. None until the first reconcile.
     pub(crate) linked: Option<BTreeMap<String, bool>>,
     /// The banned and admitted subnets. None until this agent's first reconcile.
     pub(crate) firewall: Option<FirewallSubnets>,
@@ -32,7 +32,7 @@ impl DatapathStatus {
 }
 
 impl Part<DatapathStatus> {
-    /// Waits until the data path has all these links; with `serve`, as service backends.
+    /// Waits until the data path has all these links; with `serve`, until it also leads the clients of their services there.
     pub(crate) async fn until_linked(&self, links: &[String], serve: bool) {
         let is_found = |status: &DatapathStatus, link| {
             status.linked.as_ref().and_then(|now| now.get(link)).is_some_and(|serves| *serves || !serve)

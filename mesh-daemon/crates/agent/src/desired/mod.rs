@@ -300,6 +300,7 @@ fn bridge_endpoint(
         draining: false,
         drain_until: None,
         is_silent: false,
+        is_starting: false,
         ports: Vec::new(),
         weight: 1,
     })
@@ -398,6 +399,7 @@ fn endpoints(
             draining,
             drain_until: None,
             is_silent: false,
+            is_starting: linked.is_some_and(|linked| linked.readiness == Readiness::Starting),
             ports: Vec::new(),
             weight: 1,
         });

@@ -281,7 +281,8 @@ fn a_task_serves_on_its_own_node_before_the_managers_say_so() {
         assignments.tasks.insert(id, assigned);
         links.get_mut(&id).unwrap().readiness = if ready { Readiness::Listening } else { Readiness::Starting };
         let (desired, _) = desired(&assignments, &facts("192.0.2.1", 1), &links, &GossipState::default(), 1);
-        assert_eq!(desired.endpoints().next().unwrap().service.is_some(), serves, "{wanted:?}, ready: {ready}");
+        let endpoint = desired.endpoints().next().unwrap();
+        assert_eq!((endpoint.service.is_some(), endpoint.is_starting), (serves, !ready), "{wanted:?}, ready: {ready}");
     }
 }
 

@@ -22,8 +22,6 @@ use crate::network::task_network::Readiness;
 
 /// Maximum wait for a task to appear in the data path. A broken data path is reported elsewhere.
 const LINK_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum wait for a task to become a backend in the local data path.
-const SERVICE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time in which a program opens the ports that it keeps.
 const START_DURATION: Duration = Duration::from_mins(5);
 /// The least and the longest time between two looks at the listeners of a running task. It grows with the task's age.
@@ -163,12 +161,9 @@ impl TaskRunner {
         let names = linked.map(|linked| linked.names).unwrap_or_default();
         let id = self.id;
         let found = async {
-            if tokio::time::timeout(LINK_TIMEOUT, shared.snapshot.datapath.until_linked(&names, false)).await.is_err() {
+            let linked = shared.snapshot.datapath.until_linked(&names, serves);
+            if tokio::time::timeout(LINK_TIMEOUT, linked).await.is_err() {
                 tracing::warn!(task = %id, "task is running, but is not in the data path yet");
-            } else if serves {
-                // The service may not be in the assignments yet.
-                let _timed_out =
-                    tokio::time::timeout(SERVICE_TIMEOUT, shared.snapshot.datapath.until_linked(&names, true)).await;
             }
         };
         tokio::select! {

@@ -338,6 +338,9 @@ pub struct Endpoint {
     /// Whether its host does not answer. It keeps its connections, but gets no new ones even if no other task can.
     #[serde(skip)]
     pub is_silent: bool,
+    /// Whether it is a task of this node that accepts no connections yet.
+    #[serde(skip)]
+    pub is_starting: bool,
     /// Its share of new flows, beside those of the service's other tasks.
     #[serde(default = "balancing::default_weight")]
     pub weight: u32,

@@ -66,6 +66,7 @@ fn task(group: u8, number: u8, node: u8, network: &str) -> Endpoint {
         draining: false,
         drain_until: None,
         is_silent: false,
+        is_starting: false,
         weight: 1,
     }
 }
