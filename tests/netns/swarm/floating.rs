@@ -19,7 +19,8 @@ pub(super) const PORT: u16 = 8080;
 
 pub(super) fn publish(nodes: &Nodes) {
     let options = format!("--mode global --hostname {{{{.Node.Hostname}}}} -p {PORT}:{TARGET}");
-    docker(nodes, &format!("service create -d --name web {options} {IMAGE}"));
+    // Connections stay idle while an address moves, which may take longer than the server waits by default.
+    docker(nodes, &format!("service create -d --name web {options} {IMAGE} --idle-ms 600000"));
     nodes.until_running(0, "web", nodes.nodes.len()).unwrap();
     agree(nodes, 0);
 }
